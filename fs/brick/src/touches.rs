@@ -216,7 +216,10 @@ mod tests {
                     Some(touch) => {
                         assert_ne!(was, is, "{fop:?} leaves {gfid}");
                         let is = is.expect("it is there");
-                        assert!(!touch.sets_mtime() || is.0 == time, "{fop:?}: mtime of {gfid}");
+                        assert!(
+                            !matches!(touch, Touch::Names | Touch::Make | Touch::Write { .. }) || is.0 == time,
+                            "{fop:?}: mtime of {gfid}"
+                        );
                         let data = (was.map(|w| &w.5), &is.5);
                         match touch {
                             Touch::Names => assert_ne!(was.map(|w| &w.4), Some(&is.4), "{fop:?}"),

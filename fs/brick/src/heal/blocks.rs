@@ -23,7 +23,8 @@ fn current_copies(copies: [Block; 2], are_covered: bool) -> [Candidate<u32>; 2] 
         let expected = Some(other.stored).filter(|stored| other.state == Bad && *stored != NO_SUM);
         let integrity = match this.state {
             Good => Integrity::Verified,
-            _ if expected == Some(this.actual) => Integrity::Unverified,
+            // Two bad blocks can each match the other's checksum.
+            _ if expected == Some(this.actual) && (index == 0 || this.state != Bad || this.stored != other.actual) => Integrity::Unverified,
             Unverified if expected.is_none() || this.actual == other.actual => Integrity::Unverified,
             Doubtful if other.in_doubt => Integrity::Doubtful,
             _ => Integrity::Damaged,
@@ -275,14 +276,17 @@ mod tests {
     fn a_good_block_is_never_replaced_and_a_crash_alone_loses_none() {
         for copies in all_blocks().flat_map(|a| all_blocks().map(move |b| [a, b])) {
             let has = |state| copies.iter().any(|copy| copy.state == state);
-            match decide(copies) {
-                Verdict::Use(index) => {
+            let candidates = current_copies(copies, false);
+            match judge(&candidates).map(|verdict| verdict.winner()) {
+                Some(index) => {
                     let (winner, other) = (copies[index], copies[1 - index]);
                     assert!(winner.actual != NO_SUM && (other.state != BlockState::Good || other.actual == winner.actual), "{copies:?}");
                     assert!(winner.state != BlockState::Bad || winner.actual == other.stored, "{copies:?}");
                 }
-                Verdict::Lost => assert!(has(BlockState::Bad) && !has(BlockState::Good), "{copies:?}"),
-                Verdict::Conflict => assert!(!has(BlockState::Bad) && !has(BlockState::Doubtful), "{copies:?}"),
+                None if candidates.iter().all(|copy| copy.integrity == Integrity::Damaged) => {
+                    assert!(has(BlockState::Bad) && !has(BlockState::Good), "{copies:?}")
+                }
+                None => assert!(!has(BlockState::Bad) && !has(BlockState::Doubtful), "{copies:?}"),
             }
         }
     }

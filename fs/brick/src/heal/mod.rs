@@ -41,7 +41,7 @@
 //!
 //! **Scrub** repairs a file that does not match its signature at once. Its other findings are suspicions (an operation may have
 //! reached one brick only); the core freezes, scrubs the suspects again, and heals by the second report. `scrub/decide.rs`
-//! is the whole policy, as a table, tested over all cases; what it cannot decide is reported.
+//! covers signatures. Other findings go to `judge.rs`, with all copies (`copies.rs`); what that cannot decide is reported.
 //!
 //! Invariants of absence: heal has no clock, socket, thread or file of its own, save `scrub/hasher.rs`, the one place that
 //! hosts tokio-uring (hashing cold files off the brick's thread).

@@ -95,7 +95,7 @@ pub enum SealCall {
     Retain { gfids: Vec<Gfid>, retention: Retention },
     /// Copies a file's attributes and a part of its data up to `end` to the held objects. Returns the offset of the next call, if any.
     Save { gfid: Gfid, path: String, retention: Retention, offset: u64, end: u64 },
-    /// Makes an object of the wrong kind or link text a foreign one, so that it can be created again.
+    /// Takes an object of the wrong kind or link text out of the index, so that it can be created again. Its names count as foreign.
     Disown { gfid: Gfid },
     /// Drops a file's cached pages, so that it is read from the disk.
     Evict { gfid: Gfid },

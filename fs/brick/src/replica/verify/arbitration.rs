@@ -13,6 +13,8 @@ use std::collections::VecDeque;
 /// How an arbitration has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
+    /// Nothing was wrong with it.
+    Intact,
     /// The copies are right now, or the bricks with wrong ones leave the in-sync set.
     Settled,
     /// No copy is known to have the right attributes or names. The primary's is served.
@@ -103,7 +105,7 @@ impl Arbitration {
             let timed: Vec<_> = self.copies.iter().map(|copy| copy.candidate(copy.value().zip(copy.mtime()))).collect();
             let timed = judge(&timed).filter(|timed| candidates[timed.winner()].value == candidates[verdict.winner()].value);
             self.carry_out(cx, timed.unwrap_or(verdict));
-            return Some(Outcome::Settled);
+            return Some(if self.actions.is_empty() { Outcome::Intact } else { Outcome::Settled });
         }
         self.plan_without_winner(cx)
     }

@@ -147,6 +147,11 @@ impl Repairs {
         self.queue.len() < REPAIRS_MAX / 2
     }
 
+    /// Whether an object's arbitration is queued or running.
+    pub fn is_suspect(&self, object: Gfid) -> bool {
+        self.jobs().any(|job| matches!(job.kind, Kind::Arbitrate { gfid, .. } if gfid == object))
+    }
+
     /// Has all copies of these objects judged in turn. The request runs again afterwards.
     pub fn queue_suspects(&mut self, cx: &mut Cx, suspects: &[Gfid], reads_data: bool, mut request: Option<ClientRequest>) {
         let mut objects = Vec::new();

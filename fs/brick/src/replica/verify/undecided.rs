@@ -4,18 +4,24 @@ use super::arbitration::Outcome;
 use crate::replica::Cx;
 use crate::replica::paths::paths;
 use crate::store::NO_GOOD_COPY;
+use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Beyond this number the list starts over.
 const OBJECTS_MAX: usize = 1 << 16;
 /// Objects that are reported by their paths.
 const NAMED_MAX: usize = 16;
 
+/// For so long an object that was found intact starts no other repair. A foreign file with its gfid would do that for ever.
+const INTACT_FOR: Duration = Duration::from_secs(2);
+
 #[derive(Default)]
 pub struct Undecided {
     objects: BTreeMap<Gfid, Outcome>,
     named: BTreeMap<Gfid, String>,
+    intact: BTreeMap<Gfid, Time>,
 }
 
 impl Undecided {
@@ -23,7 +29,8 @@ impl Undecided {
         if self.objects.len() >= OBJECTS_MAX {
             *self = Self::default();
         }
-        if outcome == Outcome::Settled {
+        self.intact.extend((outcome == Outcome::Intact).then_some((gfid, cx.now)));
+        if matches!(outcome, Outcome::Intact | Outcome::Settled) {
             self.objects.remove(&gfid);
         } else if self.objects.insert(gfid, outcome).is_none() && self.named.len() < NAMED_MAX {
             let path = paths(cx, &[gfid]).concat();
@@ -35,6 +42,7 @@ impl Undecided {
 
     /// Forgets the reported objects that were deleted, and reports another one.
     pub fn refresh(&mut self, cx: &mut Cx) {
+        self.intact.retain(|_, since| cx.now.since(*since) < INTACT_FOR);
         for gfid in self.named.keys().filter(|gfid| cx.attr(**gfid).map_or_else(|e| e == Errno::ENOENT, |attr| attr.nlink == 0)) {
             self.objects.remove(gfid);
         }
@@ -45,6 +53,10 @@ impl Undecided {
 
     pub fn contains(&self, gfid: Gfid) -> bool {
         self.objects.contains_key(&gfid)
+    }
+
+    pub fn is_worth_repairing(&self, gfid: Gfid) -> bool {
+        !self.contains(gfid) && !self.intact.contains_key(&gfid)
     }
 
     /// Whether an operation would use content that may be wrong. Such an object can still be renamed and removed.

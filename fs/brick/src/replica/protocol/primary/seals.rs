@@ -34,10 +34,13 @@ pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop) -> Vec<Gfid> {
 impl Primary {
     /// Asks this brick's disk outside the order. `None`: that has met damage, which is being repaired.
     pub fn query_verified(&mut self, cx: &mut Cx, fop: &Fop) -> Option<FopResult> {
+        if named_objects(fop).any(|gfid| self.repairs.is_suspect(gfid)) {
+            return None;
+        }
         cx.take_broken_seals();
         let result = cx.store.query(fop);
         let mut broken = [broken_entries(cx, fop), broken_objects(cx, fop, &[])].concat();
-        broken.retain(|gfid| !self.repairs.undecided.contains(*gfid));
+        broken.retain(|gfid| self.repairs.undecided.is_worth_repairing(*gfid));
         if !broken.is_empty() && self.repairs.has_room() {
             self.repairs.queue_suspects(cx, &broken, false, None);
         }
@@ -46,7 +49,7 @@ impl Primary {
 
     /// Returns whether it has taken charge of the request.
     pub(super) fn repairs_first(&mut self, cx: &mut Cx, r: &ClientRequest, mut broken: Vec<Gfid>) -> bool {
-        broken.retain(|gfid| !self.repairs.undecided.contains(*gfid));
+        broken.retain(|gfid| self.repairs.undecided.is_worth_repairing(*gfid));
         if self.repairs.undecided.forbids(&r.fop) {
             self.pipeline.end_request(r);
             cx.refuse(r, ReplicaError::Errno(Errno::EIO));

@@ -192,7 +192,7 @@ impl Search {
         Ok(())
     }
 
-    /// Changes run one at a time, so a crash of the process leaves at most one object, which is deleted. More of them mean a power cut or
+    /// Changes run one at a time, so a crash of the process leaves at most one object, which is held. More of them mean a power cut or
     /// manual changes. They stay in `swept`, so that a heal can tell what was lost from what users removed.
     ///
     /// The count says nothing if only the logged objects of a bucket were searched. There the log's last record must explain the leftover.

@@ -12,8 +12,8 @@ use super::namespace::index::{Index, Obj};
 use super::namespace::{far, remove, repair};
 use super::sys::{self, At, Res};
 use crate::heal::STRANGER;
+use crate::store::BrickStore;
 use crate::store::seals::{Evidence, Seal, SealCall, SealReturn, SealStore, Stamp, name_hash};
-use crate::store::{BrickStore, XATTR_GFID};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use record::Record;
 use rustix::fs::{Advice, fadvise};
@@ -129,7 +129,6 @@ impl SealStore for DirStore {
             SealCall::Disown { gfid } => {
                 let (path, _) = self.index.leaf(gfid)?;
                 self.mark_dirty(gfid.bucket())?;
-                sys::except(Errno::ENODATA, At::Path(self.index.private(), &path).remove_xattr(XATTR_GFID.as_bytes()))?;
                 self.index.held.take(gfid, &path)?;
                 remove::forget(&mut self.index, &mut self.durability, gfid);
             }
