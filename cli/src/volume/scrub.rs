@@ -4,7 +4,7 @@ use super::health::{brick_name, heal_text, reading};
 use super::wait::until_over;
 use crate::Context_;
 use crate::progress::Reading;
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use brickraft_fs::replica::{GroupInfo, HealInfo, SCRUB_ABANDONED, SCRUB_INTERRUPTED, SCRUB_REFUSED};
 use brickraft_fs::store::NO_GOOD_COPY;
 use brickraft_management::protocol::{Ask, HealReport};
@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// How long an interrupted scrub may take to resume, and a finished one to repair what it has found.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
+const ATTEMPTS_MAX: usize = 3;
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// Fails if a group has refused the request that `report` answers.
 pub(super) fn check_started(report: &HealReport) -> Result<()> {
@@ -22,8 +24,27 @@ pub(super) fn check_started(report: &HealReport) -> Result<()> {
     Ok(())
 }
 
-/// Follows the scrub whose request was answered with `first`.
+/// Follows the scrub whose request was answered with `first`. It is repeated if a primary moves or a brick returns meanwhile.
 pub(super) fn wait(c: &Context_, first: &HealReport) -> Result<()> {
+    let (name, mut first, mut last) = (&first.name, first.clone(), follow(c, first)?);
+    for _ in 1..ATTEMPTS_MAX {
+        let is_covered =
+            |group: &GroupInfo| first.groups.iter().any(|before| before.config == group.config && !reports(before, SCRUB_REFUSED));
+        if last.groups.iter().all(is_covered) {
+            break;
+        }
+        std::thread::sleep(RETRY_PAUSE);
+        first = c.ask(&Ask::VolumeScrub { name: name.clone() }).map_err(|e| anyhow!("volume scrub: {name}: failed: {e}"))?;
+        last = follow(c, &first)?;
+    }
+    c.print.show(&last, heal_text);
+    let failures = failures(&first, &last);
+    ensure!(failures.is_empty(), "volume scrub: {name}: failed: {}", failures.join("; "));
+    Ok(())
+}
+
+/// Returns the last report.
+fn follow(c: &Context_, first: &HealReport) -> Result<HealReport> {
     let (name, last_running) = (&first.name, Cell::new(Instant::now()));
     let unfinished = |report: &HealReport| {
         if let Some(slowest) = report.groups.iter().filter_map(running).max_by_key(|scrub| scrub.seconds_left().unwrap_or(u64::MAX)) {
@@ -34,11 +55,7 @@ pub(super) fn wait(c: &Context_, first: &HealReport) -> Result<()> {
         (report.groups.iter().any(is_settling) && last_running.get().elapsed() < SETTLE_MAX)
             .then(|| Reading { note: "waiting for repairs".into(), ..Reading::default() })
     };
-    let last = until_over(c, &format!("scrub {name}"), (&Ask::VolumeHealInfo { name: name.clone() }, first.clone()), unfinished)?;
-    c.print.show(&last, heal_text);
-    let failures = failures(first, &last);
-    ensure!(failures.is_empty(), "volume scrub: {name}: failed: {}", failures.join("; "));
-    Ok(())
+    until_over(c, &format!("scrub {name}"), (&Ask::VolumeHealInfo { name: name.clone() }, first.clone()), unfinished)
 }
 
 fn running(group: &GroupInfo) -> Option<&HealInfo> {

@@ -30,8 +30,8 @@ fn current_copies(copies: [Block; 2], are_covered: bool) -> [Candidate<u32>; 2] 
             _ => Integrity::Damaged,
         };
         // Disks lose data far more often than they fill holes, but lost data would have left its checksum.
-        let is_absent =
-            this.state == Unverified && this.actual == SUM_OF_ZEROS && !(this.is_hole && are_covered && !this.in_doubt && !other.in_doubt);
+        let is_true_hole = this.is_hole && are_covered && !this.in_doubt && !other.in_doubt;
+        let is_absent = this.state == Unverified && this.actual == SUM_OF_ZEROS && !is_true_hole;
         Candidate::new((!is_absent).then_some(this.actual), integrity, standing)
     })
 }

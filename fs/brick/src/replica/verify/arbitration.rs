@@ -21,6 +21,8 @@ pub enum Outcome {
     Unverified,
     /// No copy is known to have the right content, so reads fail.
     Unreadable,
+    /// Its seal is broken, and a brick that is away may have a good copy. Reads of its names and extended attributes fail too.
+    AwaitsCopy,
 }
 
 struct Action {
@@ -150,6 +152,9 @@ impl Arbitration {
             }
             self.observe();
             return None;
+        }
+        if self.bricks.len() < cx.group.members.len() && own.evidence.is_broken() {
+            return Some(Outcome::AwaitsCopy);
         }
         // Reads of bad blocks fail by themselves.
         if !are_dirs && (own.evidence.is_unreadable() || !(read_alike || own.has_errors)) {

@@ -34,7 +34,7 @@ impl Undecided {
             self.objects.remove(&gfid);
         } else if self.objects.insert(gfid, outcome).is_none() && self.named.len() < NAMED_MAX {
             let path = paths(cx, &[gfid]).concat();
-            let what = if outcome == Outcome::Unreadable { "; reads fail" } else { "" };
+            let what = if outcome == Outcome::Unverified { "" } else { "; reads fail" };
             cx.note_damage(format!("{path}: no checksum shows which copy is correct{what}"));
         }
         self.refresh(cx);
@@ -61,16 +61,20 @@ impl Undecided {
 
     /// Whether an operation would use content that may be wrong. Such an object can still be renamed and removed.
     pub fn forbids(&self, fop: &Fop) -> bool {
-        let (Fop::Open { gfid, .. }
-        | Fop::Read { gfid, .. }
-        | Fop::ReadLink { gfid }
-        | Fop::Write { gfid, .. }
-        | Fop::Append { gfid }
-        | Fop::Inspect { gfid, .. }) = fop
-        else {
-            return false;
-        };
-        self.objects.get(gfid) == Some(&Outcome::Unreadable)
+        match fop {
+            Fop::Open { gfid, .. }
+            | Fop::Read { gfid, .. }
+            | Fop::ReadLink { gfid }
+            | Fop::Write { gfid, .. }
+            | Fop::Append { gfid }
+            | Fop::Inspect { gfid, .. } => matches!(self.objects.get(gfid), Some(Outcome::Unreadable | Outcome::AwaitsCopy)),
+            // The kernel asks for a directory's ACL before each lookup in it.
+            Fop::GetXattr { name, .. } if name.starts_with(b"system.") => false,
+            Fop::ReadDir { gfid, .. } | Fop::GetXattr { gfid, .. } | Fop::ListXattr { gfid } => {
+                self.objects.get(gfid) == Some(&Outcome::AwaitsCopy)
+            }
+            _ => false,
+        }
     }
 
     pub fn reports(&self) -> impl Iterator<Item = String> {
