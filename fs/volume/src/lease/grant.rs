@@ -45,6 +45,14 @@ struct State {
 }
 
 impl State {
+    /// The scope for a renewal. That gives up whatever else was granted, such as the scope of the process before a remount.
+    fn request_scope(&mut self) -> WriteScope {
+        if let WriteScope::Buckets(wanted) = &self.wanted {
+            self.granted = WriteScope::Buckets(wanted.iter().copied().filter(|bucket| self.granted.has(*bucket)).collect());
+        }
+        self.wanted.clone()
+    }
+
     fn has_unused_scope(&self) -> bool {
         self.needed.is_some_and(|needed| driver::since(needed) >= DELIVERY)
     }
@@ -136,7 +144,7 @@ impl Client {
         for _ in 0..2 {
             let (sent, mut state) = (driver::now(), self.grant.state());
             (state.attempted, state.is_enrolled, state.extended_at) = (Some(sent), true, None);
-            let request = Renew { previous: state.id, scope: state.wanted.clone(), report: report.take() };
+            let request = Renew { previous: state.id, scope: state.request_scope(), report: report.take() };
             drop(state);
             match self.ask_session(caller, route, &SessionRequest::Renew(request))? {
                 SessionReply::Granted(grant) => return self.accept_grant(route, sent, grant),
@@ -261,5 +269,19 @@ impl Client {
             let _ = self.ask_session(caller, route, &request);
         }
         is_idle
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_is_deferred_in_a_scope_that_a_renewal_in_flight_gives_up() {
+        let (grant, scope) = (GroupGrant::default(), |bucket| WriteScope::Buckets([Bucket(bucket)].into()));
+        *grant.state() = State { granted: WriteScope::Group, wanted: scope(1), ..State::default() };
+        assert_eq!(grant.state().request_scope(), scope(1));
+        grant.state().wanted.add(&scope(2));
+        assert_eq!([1, 2].map(|bucket| grant.may_defer(&[Bucket(bucket)])), [true, false]);
     }
 }
