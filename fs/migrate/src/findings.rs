@@ -54,7 +54,10 @@ impl Findings {
     pub(crate) fn refuse(&self, from: Format, is_dry_run: bool) -> Result<()> {
         let Self { damaged, obstacles } = self;
         let (repair, attributes) = match from {
-            Format::Brickraft => ("Run `brickraft volume scrub`, and restore or remove those that remain", "trusted.brickraft.ck and .sum"),
+            Format::Brickraft => (
+                "Run `brickraft volume scrub`, and restore or remove those that remain",
+                "trusted.brickraft.ck and .sum, and cut trusted.brickraft.gfid to 16 bytes,",
+            ),
             _ => ("Restore or remove them first", "trusted.bit-rot.*"),
         };
         let mut errors = Vec::new();

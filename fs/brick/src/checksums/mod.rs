@@ -256,6 +256,10 @@ impl Checksums {
                 Ok(if needs_sync { Prepared::NeedsSync(SumPart::Header) } else { Prepared::Untracked })
             }),
         };
+        let prepared =
+            prepared.and_then(
+                |prepared| if matches!(prepared, Prepared::Untracked) { touch(store, gfid).map(|()| prepared) } else { Ok(prepared) },
+            );
         // It is no regular file, which the operation itself reports.
         if matches!(prepared, Err(Errno::ENOENT | Errno::EISDIR | Errno::EINVAL)) { Ok(Prepared::Untracked) } else { prepared }
     }
@@ -272,8 +276,12 @@ impl Checksums {
         let update = file.update(edit)?;
         suspects.changed(gfid, &update.blocks);
         update.mismatches.iter().for_each(|&block| suspects.add(gfid, block..block + 1));
+        let records_size = file.header.size.is_some();
         let (size, mut regions) = (file.size, layout::by_region(update.blocks.clone()).map(|(region, _)| (gfid, region)));
         [regions.next(), regions.next_back()].into_iter().flatten().for_each(|region| self.recent.note(region, self.generations.current()));
+        if !records_size {
+            touch(store, gfid)?;
+        }
         Ok(Prepared::Ready(update, size))
     }
 
@@ -323,6 +331,11 @@ impl Checksums {
         }
         self.generations.end_sync(store.sums().ok_or(Errno::EOPNOTSUPP)?, is_final)
     }
+}
+
+/// A new size needs a new version, or a copy from before it would win.
+fn touch(store: &mut dyn Disk, gfid: Gfid) -> Res<()> {
+    store.seals().map_or(Ok(()), |seals| seals.touch(gfid))
 }
 
 fn note_wrong_size(file: &FileSums<'_, dyn SumStore + '_>, suspects: &mut Suspects) -> bool {

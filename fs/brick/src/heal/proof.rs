@@ -16,7 +16,8 @@ const COMBINED_MAX: usize = 32;
 pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Option<&ObjectInfo>) -> Result<Option<Digests>, Errno> {
     let gfid = source.attr.gfid;
     let ours = inspect(cx, cx.source, gfid, false).await?;
-    let key = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum, (o.attr.kind == FileKind::File).then_some(o.attr.size));
+    let size = |o: &ObjectInfo| (o.attr.kind == FileKind::File).then_some(o.attr.size);
+    let key = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum, size(o));
     let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
     let unmet = ours.recorded().digests.filter(|_| ours.is_broken());
     let Some(target) = target.filter(|target| unmet.is_some() || may_be_newer(target)) else { return Ok(unmet) };
@@ -27,13 +28,14 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Opti
         ..Candidate::new(Some(found.digests), integrity(found), standing)
     };
     let (path, version) = (format!("<gfid:{gfid}>"), theirs.recorded().version);
-    let is_behind = unmet.is_none() && theirs.is_verified() && version > ours.recorded().version;
+    let differs = ours.digests != theirs.digests || size(source) != size(target);
+    let is_behind = differs && unmet.is_none() && theirs.is_verified() && version > ours.recorded().version;
     let has_lost_write =
         is_behind && seals::call(cx, cx.source, SealCall::HasApplied { seq: version }).await? == Some(SealReturn::Answer(true));
     let standing = if has_lost_write { Standing::Current } else { Standing::Stale };
     match judge(&[candidate(&ours, Standing::Source), candidate(&theirs, standing)]).map(|verdict| verdict.winner()) {
         // A lost write since the last sync looks like a power cut.
-        Some(0) if is_behind && key(target).4 > key(source).4 => {
+        Some(0) if is_behind && size(target) > size(source) => {
             let _ = seals::save(cx, cx.target, gfid, &path, Retention::Temporary, u64::MAX).await;
         }
         Some(0) => {}

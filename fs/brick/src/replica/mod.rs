@@ -376,11 +376,11 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     /// What this brick's disk says at once, if it is the primary and serves: enough to judge rights by, and perhaps a moment ahead of
-    /// the other bricks.
+    /// the other bricks. Damaged objects get no answer until they are repaired.
     pub fn look(&mut self, fop: &Fop) -> Option<FopResult> {
         let RoleState::Primary(primary) = &mut self.parts.role else { return None };
-        let damaged = Err(brickraft_vocabulary::fop::Errno::EIO);
-        (primary.is_serving() && !is_change(fop)).then(|| primary.query_verified(&mut self.cx, fop).unwrap_or(damaged))
+
+        (primary.is_serving() && !is_change(fop)).then(|| primary.query_verified(&mut self.cx, fop))?
     }
 
     /// `None` unless this brick is the primary.

@@ -132,6 +132,9 @@ pub trait SealStore {
     /// The operations of this primary up to `seq` have been applied.
     fn note_applied(&mut self, seq: u64);
 
+    /// Stamps a file whose size may change although its checksum header does not.
+    fn touch(&mut self, gfid: Gfid) -> Result<(), Errno>;
+
     fn stamp(&mut self) -> &mut Stamp;
 
     /// Whether an object contradicts its seal. `is_thorough`: also if it has gained its first attribute, or lost its last name.

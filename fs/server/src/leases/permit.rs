@@ -191,7 +191,7 @@ impl BrickServer {
         let is_resolved = Cell::new(true);
         let look = |query: &Fop| {
             let answer = self.core(|core| core.look(query))?;
-            is_resolved.set(answer.is_some());
+            is_resolved.set(is_resolved.get() && answer.is_some());
             answer.filter(|answer| !answer.as_ref().is_err_and(|e| e.is_trouble()))
         };
         let mut footprint = Footprint::new(operations.is_deferred, operations.leases.and_then(|leases| leases.range.clone()));

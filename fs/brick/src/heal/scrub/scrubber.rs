@@ -290,6 +290,11 @@ impl Scrub {
 
     async fn pair(&self, gfid: Gfid, local: Option<ObjectInfo>, remote: Option<ObjectInfo>) -> Result<(), Errno> {
         self.report().objects += 1;
+        // An index entry with a damaged name looks like an object that only one brick has. The inspection corrects it.
+        let side = if local.is_some() { Side::Local } else { Side::Remote };
+        if local.is_some() != remote.is_some() && seals::inspect(&self.cx, side, gfid, false).await == Err(Errno::ESTALE) {
+            return Ok(());
+        }
         let found = match (&local, &remote) {
             (None, None) => return Ok(()),
             (Some(l), None) => vec![missing(gfid, l, Verdict::Local(Reason::Present))],

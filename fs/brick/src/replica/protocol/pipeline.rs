@@ -153,6 +153,7 @@ impl Pipeline {
     pub fn replicate(&mut self, cx: &mut Cx, gfid: Gfid, fop: Fop) -> Result<(), Errno> {
         let (time, touches) = (cx.op_time(), fop.names().map(|(dir, _)| dir).chain([gfid]).collect::<Vec<_>>());
         cx.journal.log_attempt(&mut cx.store, &fop, &touches);
+        cx.stamp(self.seq + 1 + self.prepared.len() as u64);
         cx.apply(&fop, time, &[])?;
         self.prepared.push(Op::new(RepOp::Fop { fop, keep: Vec::new() }, touches, time));
         Ok(())

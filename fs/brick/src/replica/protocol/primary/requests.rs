@@ -113,7 +113,6 @@ impl Primary {
 
     /// An operation has its turn.
     pub fn start(&mut self, cx: &mut Cx, local: &mut LocalCopy, ticket: Ticket) {
-        cx.stamp(self.pipeline.last_seq() + 1);
         match cx.tasks.remove(ticket) {
             Some(Task::Query(r, confirmed)) => self.start_query(cx, ticket, r, confirmed),
             Some(Task::Change(r, confirmed)) => self.start_change(cx, local, ticket, r, confirmed),

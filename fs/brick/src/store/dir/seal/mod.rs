@@ -76,6 +76,10 @@ impl SealStore for DirStore {
         }
     }
 
+    fn touch(&mut self, gfid: Gfid) -> Res<()> {
+        self.index.sealer.touch(At::Fd(&*self.index.file(gfid)?))
+    }
+
     fn stamp(&mut self) -> &mut Stamp {
         &mut self.index.sealer.stamp
     }

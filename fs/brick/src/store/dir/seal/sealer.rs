@@ -79,6 +79,11 @@ impl Sealer {
         result
     }
 
+    pub fn touch(self, at: At<'_>) -> Res<()> {
+        let Some(record @ Record { seal: Some(seal), .. }) = Record::read(at)? else { return Ok(()) };
+        Record { seal: Some(self.stamped(seal)), ..record }.write(at)
+    }
+
     /// Stores a file's checksum header, which changes with its size. An empty one is none.
     pub fn set_header(self, at: At<'_>, header: &[u8]) -> Res<()> {
         let set_apart = |header: &[u8]| match header {
