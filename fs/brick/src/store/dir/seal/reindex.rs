@@ -2,10 +2,13 @@
 
 use super::digests;
 use super::record::{BROKEN, Record};
-use crate::store::dir::namespace::index::{DirPlace, Index, leaf_path};
+use crate::store::dir::namespace::index::{DirPlace, Index, leaf_path, open_bucket, parse_name};
 use crate::store::dir::namespace::{Entry, far::name_of, repair};
 use crate::store::dir::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Errno, Gfid, if_any};
+
+/// Entries of a bucket that are searched for a damaged name.
+const SEARCHED_MAX: usize = 1 << 16;
 
 /// The gfid in an object's record, if its seal confirms that.
 fn sealed_gfid(at: At<'_>) -> Res<Option<Gfid>> {
@@ -13,6 +16,18 @@ fn sealed_gfid(at: At<'_>) -> Res<Option<Gfid>> {
     let is_whole =
         |record: &Record| record.seal.is_some_and(|seal| seal.digests.is_some()) && !digests::contradict(record, at, &stat, false);
     Ok(record.filter(is_whole).map(|record| record.gfid))
+}
+
+/// No listing finds an index entry whose name is no gfid any more, but it would count as one of the file's names.
+fn remove_misnamed_link(index: &Index, gfid: Gfid) -> Res<()> {
+    let (bucket, (_, stat)) = (open_bucket(index.private(), gfid.bucket())?.ok_or(Errno::ENOENT)?, index.leaf(gfid)?);
+    for entry in sys::entries(&bucket, 0, sys::LIST_BYTES_MAX).take(SEARCHED_MAX) {
+        let name = entry?.name;
+        if parse_name(&name).is_none() && sys::is_same_inode(&sys::stat_at(&bucket, &name)?, &stat) {
+            return sys::unlink(&bucket, &name);
+        }
+    }
+    Ok(())
 }
 
 /// Enters a sealed object that the index has lost. Returns its gfid if it did.
@@ -25,6 +40,7 @@ pub fn restore_entry(index: &mut Index, (parent, dir, path): Entry<'_>, is_dir: 
         index.set_place(gfid, &[DirPlace::At(parent, name_of(path).to_vec())])?;
     } else {
         index.in_bucket(gfid, |private| sys::link(dir, path, private, &leaf_path(gfid)))?;
+        remove_misnamed_link(index, gfid)?;
     }
     Ok(Some(gfid))
 }

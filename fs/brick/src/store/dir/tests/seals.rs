@@ -100,3 +100,13 @@ fn what_a_heal_removes_is_held_with_its_path_until_it_expires() {
         assert_eq!(held, expected);
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn an_index_entry_with_a_damaged_name_is_replaced() {
+    let mut b = sealed();
+    let entry = b.path().join(format!(".brickraft/index/00/03/{}", id(3)));
+    std::fs::rename(&entry, entry.with_file_name("damaged")).unwrap();
+    assert!(evidence(&mut b, id(1)).is_verified());
+    assert_eq!(b.store().heal_stat(id(3)).map(|(attr, _)| attr.nlink), Ok(1));
+}
