@@ -2,8 +2,8 @@
 
 use crate::lab::{Host, Lab};
 use crate::names::Names;
+use crate::support::released::unpack;
 use crate::support::{BRICKRAFT, run, short_or_soak};
-use crate::upgrade::unpack;
 use crate::writer::Writer;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;

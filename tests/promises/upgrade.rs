@@ -1,6 +1,7 @@
 //! Rolling upgrades: the servers of a released cluster are replaced one at a time, while old and new mounts write.
 
 use crate::lab::{HEAL, Host, Lab};
+use crate::support::released::unpack;
 use crate::support::{BRICKRAFT, command, output, run, text, wait_for};
 use crate::writer::{Writer, Written};
 use brickraft_fs::level::FormatLevel;
@@ -8,21 +9,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Names the directory that holds each released program as `brickraft-COMMIT.zst`.
-const RELEASED: &str = "BRICKRAFT_RELEASED";
 /// The releases in their order. Each has added one format level.
 const RELEASES: [&str; 4] = ["fa8ef5c", "70ebca2", "a127980", "a20f4cc"];
 const NEWEST: usize = FormatLevel::NEWEST.number() as usize;
-
-/// Unpacks the program of the release `commit` into `dir`.
-pub fn unpack(commit: &str, dir: &Path) -> String {
-    let released = std::env::var_os(RELEASED).unwrap_or_else(|| panic!("set {RELEASED} to the directory of the released programs"));
-    let packed = Path::new(&released).join(format!("brickraft-{commit}.zst"));
-    let program = dir.join(format!("brickraft-{commit}")).to_str().expect("plain path").to_owned();
-    run(command(["zstd", "--quiet", "--decompress", "-o", &program]).arg(packed));
-    run(&mut command(["chmod", "+x", &program]));
-    program
-}
 
 /// A cluster of the `old` program, with the volume `rep`.
 fn released_cluster(old: &str) -> Lab {

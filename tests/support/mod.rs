@@ -4,6 +4,7 @@
 
 pub mod dev;
 pub mod posix;
+pub mod released;
 pub mod status;
 
 use std::ffi::OsStr;

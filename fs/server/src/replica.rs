@@ -90,6 +90,9 @@ pub trait Core: ProjectControl {
     fn paths(&mut self, objects: &[Gfid]) -> Vec<String>;
     fn next_to_read(&mut self, now: Time, wall: TimeSpec, pace: Pace) -> Next;
     fn was_read(&mut self, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool;
+    fn take_unverified(&mut self) -> Vec<Gfid> {
+        Vec::new()
+    }
     fn format_level(&self) -> FormatLevel {
         FormatLevel::V3
     }
@@ -197,6 +200,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn was_read(&mut self, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool {
         Self::was_read(self, now, job, read)
+    }
+    fn take_unverified(&mut self) -> Vec<Gfid> {
+        Self::take_unverified(self)
     }
     fn format_level(&self) -> FormatLevel {
         Self::format_level(self)

@@ -2,7 +2,7 @@
 
 use super::branch::{At, Branch, Handle, LocalBranch, New, ObjectId, Open, Stat, VolumeBranch};
 use super::lazy::sweep_bitmaps;
-use super::names::{PLINKS, VOLATILE, WHITEOUT_BASE, WORK};
+use super::names::{LAZY, PLINKS, VOLATILE, WHITEOUT_BASE, WORK};
 use super::watch::{Watched, Watcher};
 use super::whiteout::leftovers;
 use super::{BranchConfig, BranchSource, Layout, Perm, Res, UnionConfig, UnionError};
@@ -25,6 +25,8 @@ pub(super) struct Slot {
     watcher: OnceLock<Arc<Watcher>>,
     /// Files are made without a name here, but get none.
     named_only: AtomicBool,
+    /// It has a directory for the bitmaps of lazy copies.
+    pub(super) has_lazy_copies: AtomicBool,
     /// `.wh..wh.plnk`, if a union wrote here before.
     records: Option<Handle>,
 }
@@ -72,6 +74,7 @@ impl Slot {
         let root = branch.root();
         let stat = branch.stat(At::Open(&root)).map_err(failed("stat the root"))?;
         let records = branch.open(At::Name(&root, PLINKS), Open::Path).ok();
+        let has_lazy_copies = branch.stat(At::Name(&root, LAZY)).is_ok().into();
         Ok(Arc::new(Self {
             source: config.source.clone(),
             branch,
@@ -83,6 +86,7 @@ impl Slot {
             own: RwLock::new(None),
             watcher: OnceLock::new(),
             named_only: AtomicBool::new(false),
+            has_lazy_copies,
             records,
         }))
     }

@@ -548,7 +548,8 @@ impl Shared {
             return true;
         }
         let unseen = driver::since(std::mem::replace(&mut state.table_seen, driver::now()));
-        state.missed_move = (told > known && unseen >= TABLE_DELAY_MAX).then(driver::now).or(state.missed_move);
+        let has_missed_move = told > known && unseen >= TABLE_DELAY_MAX;
+        state.missed_move = has_missed_move.then(driver::now).or(state.missed_move);
         let stale = !is_newer(&new, &state.view) && told == known && new.groups.len() <= state.view.groups.len();
         if stale && is_newer(&state.view, &new) {
             return true;
@@ -575,9 +576,11 @@ impl Shared {
         }
         let State { routes, view: old, .. } = &mut *state;
         for (group, route) in routes.iter_mut().enumerate() {
-            // A group that was removed has not restarted; its files were synced when they moved.
-            let configs = old.groups.get(group).zip(view.groups.get(group));
-            let restarted = configs.is_some_and(|(old, new)| is_same(old, new) && all_restarted(old, new));
+            // The files of a removed group were synced when they moved. It may have restarted before that, if this mount was cut off.
+            let restarted = old.groups.get(group).is_some_and(|old| match view.groups.get(group).filter(|new| is_same(old, new)) {
+                Some(new) => all_restarted(old, new),
+                None => has_missed_move && !old.members.is_empty(),
+            });
             let next = Route { verifier: route.verifier + u64::from(restarted), ..route_of(&view, group, route.version + 1) };
             if next.epoch != route.epoch || next.address != route.address || next.life() != route.life() {
                 (*route, moved) = (next, true);

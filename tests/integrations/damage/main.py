@@ -3,11 +3,13 @@
 sample, pairs, full   damage to what a walk of a brick finds; see plans.py. `full` takes weeks without filters
 blocks                damage to each used metadata block of an ext4 and an XFS image, with and without fsck
 power-cuts            power cuts under load, without damage
+upgrade               the same while a volume of the --released program is upgraded
 
 Each round has a new cluster. Filters are lists of shell patterns, separated by commas. checks.py explains the kinds of violation.
 """
 
 import argparse
+import itertools
 import os
 import pickle
 import random
@@ -19,9 +21,10 @@ import tempfile
 import time
 import traceback
 from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Callable, Iterator
+from typing import Callable, Iterable, Iterator
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "concurrent"))
 
@@ -30,7 +33,7 @@ from checks import Violation
 from cluster import NAMESPACES
 from damages import DAMAGES
 from plans import PLANS, SAMPLE
-from power_cuts import cut_power
+from power_cuts import cut_power, upgrade
 from scenarios import SCENARIOS, Case, Scenario, damage_files, owner_of, survey
 from targets import SHARED
 
@@ -41,7 +44,7 @@ CUTS_PER_ROUND = 10
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("program", type=os.path.abspath, help="the brickraft program to test")
-    parser.add_argument("mode", choices=[*PLANS, "blocks", "power-cuts"])
+    parser.add_argument("mode", choices=[*PLANS, "blocks", "power-cuts", "upgrade"])
     parser.add_argument("--target", default="*", help="FEATURE:PATH:PART, as --list prints them")
     parser.add_argument("--damage", default="*", help=",".join(DAMAGES))
     for field, values in zip(Scenario._fields, zip(*SCENARIOS)):
@@ -49,6 +52,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--list", action="store_true", help="only print the cases")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rounds", type=int, help="at most so many for each level or file system")
+    parser.add_argument("--shuffle", action="store_true", help="with --rounds: a random choice of the rounds")
+    parser.add_argument("--jobs", type=int, default=1, help="rounds that run at once")
+    parser.add_argument("--released", type=os.path.abspath, help="the program of release 0.4.0")
     parser.add_argument("--cuts", type=int, default=100)
     parser.add_argument("--saved", type=Path, help="the directory of an earlier run of `blocks`, to use its images")
     return parser.parse_args()
@@ -75,7 +81,7 @@ def run_job(work: Path) -> None:
 
 class Tester:
     def __init__(self, args: argparse.Namespace) -> None:
-        self.args, self.work, self.rounds = args, Path(tempfile.mkdtemp(prefix="brickraft-damage-")), 0
+        self.args, self.work, self.rounds = args, Path(tempfile.mkdtemp(prefix="brickraft-damage-")), itertools.count(1)
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
         self.failures = 0
 
@@ -84,11 +90,9 @@ class Tester:
         return all(any(fnmatchcase(str(getattr(item, it)), pattern) for pattern in getattr(self.args, it).split(",")) for it in fields)
 
     def run(self, title: str, function: Callable[..., Iterator[Case | Violation]], *arguments: object) -> tuple[list[Case], list[Violation]]:
-        self.rounds += 1
-        (work := self.work / str(self.rounds)).mkdir()
+        (work := self.work / str(next(self.rounds))).mkdir()
         (work / "job").write_bytes(pickle.dumps((function, (self.args.program, work, *arguments))))
         (work / "results").touch()
-        print(f"round {self.rounds}: {title}", flush=True)
         began, results = time.monotonic(), list[Case | Violation]()
         try:
             subprocess.run([*NAMESPACES, sys.executable, "-B", __file__, "--job", work], timeout=ROUND_SECONDS_MAX, check=True)
@@ -98,9 +102,15 @@ class Tester:
             while file.peek(1):
                 results.append(pickle.load(file))
         cases, violations = [it for it in results if isinstance(it, Case)], [it for it in results if isinstance(it, Violation)]
-        print(f"  {len(cases)} cases, {time.monotonic() - began:.0f} s")
+        print(f"round {work.name}: {title}: {len(cases)} cases, {time.monotonic() - began:.0f} s", flush=True)
         shutil.rmtree(work / "model" if violations else work, ignore_errors=True)
         return cases, violations
+
+    def each(self, run_round: Callable[..., None], rounds: Iterable[tuple[object, ...]]) -> None:
+        if self.args.shuffle:
+            rounds = random.sample(rounds := list(rounds), len(rounds))
+        with ThreadPoolExecutor(self.args.jobs) as pool:
+            list(pool.map(lambda arguments: run_round(*arguments), list(rounds)[: self.args.rounds]))
 
     def report(self, kind: str, violations: list[Violation], *replay: str) -> None:
         """Counts one case. Its line has the first violation of each kind."""
@@ -139,8 +149,7 @@ class Tester:
             cases, violations = self.run(f"survey of level {level}", survey, level)
             self.report("survey", violations, "full", "--list", f"--level={level}")
             plan = PLANS[self.args.mode]([it for it in scenarios if it.level == level], self.select_cases(cases))
-            for scenario, batch in list(plan)[: self.args.rounds]:
-                self.damage_files(scenario, batch)
+            self.each(self.damage_files, plan)
 
     def blocks(self) -> None:
         for file_system in FSCK:
@@ -150,16 +159,29 @@ class Tester:
                 self.report("survey", violations, "blocks", "--list")
                 (saved / "cases").write_bytes(pickle.dumps(cases))
             cases = self.select_cases(pickle.loads((saved / "cases").read_bytes()))
-            for case in random.sample(cases, len(cases))[: self.args.rounds]:
-                flags = [f"--target={case.target}", f"--damage={case.damage}"]
-                _, violations = self.run(" ".join(flags), damage_block, saved, case)
-                self.report(f"{case.target.split('/')[0]}:{case.part}", violations, "blocks", f"--saved={saved.parent}", *flags)
+            self.each(self.damage_block, ((saved, case) for case in random.sample(cases, len(cases))))
+
+    def damage_block(self, saved: Path, case: Case) -> None:
+        flags = [f"--target={case.target}", f"--damage={case.damage}"]
+        _, violations = self.run(" ".join(flags), damage_block, saved, case)
+        self.report(f"{case.target.split('/')[0]}:{case.part}", violations, "blocks", f"--saved={saved.parent}", *flags)
 
     def power_cuts(self) -> None:
-        for seed, done in enumerate(range(0, self.args.cuts, CUTS_PER_ROUND), self.args.seed):
+        def run_round(seed: int, done: int) -> None:
             cuts = min(CUTS_PER_ROUND, self.args.cuts - done)
             _, violations = self.run(f"{cuts} power cuts", cut_power, seed, cuts)
             self.report("power cuts", violations, "power-cuts", f"--seed={seed}", f"--cuts={cuts}")
+
+        self.each(run_round, enumerate(range(0, self.args.cuts, CUTS_PER_ROUND), self.args.seed))
+
+    def upgrade(self) -> None:
+        def run_round(seed: int) -> None:
+            _, violations = self.run("an upgrade with power cuts", upgrade, seed, self.args.released)
+            self.report("upgrade", violations, "upgrade", f"--released={self.args.released}", f"--seed={seed}", "--rounds=1")
+
+        self.args.released or sys.exit("`upgrade` needs --released")
+        # Two and three copies, on ext4 and XFS.
+        self.each(run_round, ((self.args.seed + number,) for number in range(4)))
 
 
 def main() -> None:
@@ -170,7 +192,7 @@ def main() -> None:
     os.umask(0o022)
     random.seed(args.seed)
     print(f"REPLAY='python3 -Bu {sys.argv[0]} {args.program}'")
-    {"blocks": tester.blocks, "power-cuts": tester.power_cuts}.get(args.mode, tester.files)()
+    {"blocks": tester.blocks, "power-cuts": tester.power_cuts, "upgrade": tester.upgrade}.get(args.mode, tester.files)()
     for kind, counts in sorted(tester.counts.items()):
         print(f"{kind:48}", ", ".join(f"{count} {name}" for name, count in counts.most_common()))
     if tester.failures:

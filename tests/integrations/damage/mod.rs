@@ -1,34 +1,41 @@
 //! The damage tester. It is in the Python files beside this one, and `main.py` describes it.
 
 use crate::ROOT;
-use crate::support::{BRICKRAFT, command, run};
+use crate::support::{BRICKRAFT, command, released::unpack, run};
 
-fn run_tester(mode: &str) {
+fn run_tester(arguments: &[&str]) {
     let script = format!("{ROOT}/tests/integrations/damage/main.py");
     let program = std::env::var("BRICKRAFT_TESTER_BINARY").unwrap_or_else(|_| BRICKRAFT.to_owned());
     let seed = std::env::var("BRICKRAFT_TESTER_SEED").unwrap_or_else(|_| "1".to_owned());
-    print!("{}", run(&mut command(["python3", "-Bu", &script, &program, mode, "--seed", &seed])));
+    print!("{}", run(command(["python3", "-Bu", &script, &program, "--seed", &seed]).args(arguments)));
 }
 
 #[test]
 fn a_sample_of_each_kind_of_damage_loses_nothing() {
-    run_tester("sample");
+    run_tester(&["sample", "--jobs=2"]);
 }
 
 #[test]
 #[ignore = "needs soak"]
 fn no_damage_to_one_copy_loses_anything() {
-    run_tester("pairs");
+    run_tester(&["pairs", "--jobs=4"]);
 }
 
 #[test]
 #[ignore = "needs soak, mkfs.xfs"]
 fn no_damaged_metadata_block_loses_anything() {
-    run_tester("blocks");
+    run_tester(&["blocks", "--jobs=4"]);
 }
 
 #[test]
 #[ignore = "needs soak, mkfs.xfs"]
 fn a_hundred_power_cuts_raise_no_alarm_and_undo_no_synced_deletion() {
-    run_tester("power-cuts");
+    run_tester(&["power-cuts", "--jobs=2"]);
+}
+
+#[test]
+#[ignore = "needs soak, mkfs.xfs, the released programs"]
+fn a_volume_of_the_last_release_is_upgraded_in_use_with_power_cuts() {
+    let dir = tempfile::tempdir().unwrap();
+    run_tester(&["upgrade", "--jobs=2", "--released", &unpack("a20f4cc", dir.path())]);
 }

@@ -17,11 +17,14 @@ SAMPLE = [
     Scenario("primary", "power-cut", "read", 3, LEVELS[0]),
     Scenario("secondary", "dirty", "scrub", 2, LEVELS[0]),
 ]
-# These destroyed all copies in 0.4.0. They are in each scenario of the sample.
+# A heal must not spread these to the good copies. They are in each scenario of the sample.
 REGRESSIONS = [
     Case("large", "it", "inode", "remove"),
     Case("large", "it", "inode", "revert"),
     Case("striped", "it", "trusted.brickraft-stripes", "remove"),
+    Case("large", "it", "data", "flip"),
+    Case("small", "it", "trusted.brickraft.gfid", "revert"),
+    Case("directory", "it", "inode", "swap"),
 ]
 
 
@@ -37,7 +40,7 @@ def cover(items: list[T], traits: Callable[[T], Iterable[Hashable]]) -> list[T]:
 
 def batches(scenario: Scenario, cases: list[Case]) -> Plan:
     """What all specimens share gets a round for each case."""
-    cases = list(filter(scenario.admits, cases))
+    cases = random.sample(cases := list(filter(scenario.admits, cases)), len(cases))
     for damages in [{"none"}, set(DAMAGES) - APART, {"unreadable"}]:
         own = [case for case in cases if case.feature != SHARED and case.damage in damages]
         yield from ((scenario, own[start : start + CASES_MAX]) for start in range(0, len(own), CASES_MAX))

@@ -7,18 +7,20 @@ import shutil
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
-from typing import Iterator
+from typing import Callable, Iterator
 
 from checks import Violation, read_copy
-from cluster import SERVERS
+from cluster import SERVERS, VOLUME
 from scenarios import LEVELS
 from specimens import ELSEWHERE, FEATURES, Tree, describe, differences, sync
-from targets import SHARED
-from testbed import ADMIN, MOUNT, PEER, VICTIM, Testbed
+from targets import SHARED, objects, walk
+from testbed import ADMIN, MOUNT, PEER, VICTIM, Testbed, directory
 
 WRITERS = 3
 SPECIMENS_MAX = 6
+GFID_BYTES = 16
 
 
 class Writer:
@@ -57,13 +59,14 @@ class Writer:
         yield from (("wrong", f"the deleted {name} is back") for name in self.deleted.intersection(os.listdir(MOUNT)))
 
 
-def cut_under_load(bed: Testbed, writers: list[Writer], servers: list[str]) -> None:
+def cut_under_load(bed: Testbed, writers: list[Writer], servers: list[str], before_cut: Callable[[], object] = lambda: None) -> None:
     """The mount dies too, so that it cannot send anything again."""
     with bed.mounted() as mount, ThreadPoolExecutor(WRITERS) as pool:
         try:
             before, runs = [len(writer.deleted) for writer in writers], [pool.submit(writer.run) for writer in writers]
             has_progressed = lambda: all(len(writer.deleted) > count for writer, count in zip(writers, before))
             bed.wait_for("the writers", lambda: has_progressed() or any(run.done() for run in runs))
+            before_cut()
             time.sleep(random.uniform(0, 1.5))
             for run in runs:
                 if run.done():
@@ -76,7 +79,7 @@ def cut_under_load(bed: Testbed, writers: list[Writer], servers: list[str]) -> N
     bed.wait_until_in_sync()
 
 
-def check(bed: Testbed, writers: list[Writer]) -> Iterator[tuple[str, str]]:
+def check(bed: Testbed, writers: list[Writer], scrubs: bool = True) -> Iterator[tuple[str, str]]:
     with bed.mounted():
         for writer in writers:
             yield from writer.check()
@@ -84,23 +87,58 @@ def check(bed: Testbed, writers: list[Writer]) -> Iterator[tuple[str, str]]:
             # The servers may be finishing an interrupted deletion.
             if isinstance(found, OSError) and not isinstance(found, FileNotFoundError):
                 yield "error", f"{what} of {name}: {found.strerror}"
-    bed.volume("scrub", "--wait")
+    if scrubs:
+        bed.volume("scrub", "--wait")
     yield from (("alarm", alarm) for alarm in bed.alarms())
 
 
-def cut_power(program: str, work: Path, seed: int, cuts: int) -> Iterator[Violation]:
+def prepare(bed: Testbed, work: Path, seed: int, level: int) -> list[Writer]:
     random.seed(seed)
-    bed = Testbed(program, work, [VICTIM, PEER, ADMIN][: 2 + seed // 2 % 2])
-    bed.create("ext4" if seed % 2 else "xfs", LEVELS[0])
-    # After each cut, the dead mount's leases must expire.
-    bed.volume("set", "network.session-timeout", 6)
+    bed.create("ext4" if seed % 2 else "xfs", level)
     with bed.mounted():
         for root in [work / "model", MOUNT]:
             (root / ELSEWHERE).mkdir(parents=True)
-    writers = [Writer(number, work / "model", seed) for number in range(WRITERS)]
+    return [Writer(number, work / "model", seed) for number in range(WRITERS)]
+
+
+def copies_of(seed: int) -> list[str]:
+    return [VICTIM, PEER, ADMIN][: 2 + seed // 2 % 2]
+
+
+def cut_and_finish(bed: Testbed, writers: list[Writer], cuts: int) -> Iterator[Violation]:
+    # After each cut, the dead mount's leases must expire.
+    bed.volume("set", "network.session-timeout", 6)
     for cut in range(cuts):
         cut_under_load(bed, writers, random.choice([SERVERS, SERVERS, [VICTIM], [PEER]]))
         yield from (Violation(SHARED, kind, f"after cut {cut + 1}, {detail}") for kind, detail in check(bed, writers))
     bed.wait_for("status to be WELL", lambda: bed.status()["verdict"]["state"] == "well", 1)
     for first, *others in map(bed.bricks, range(bed.groups)):
         bed.wait_for("equal copies", lambda: all(read_copy(first) == read_copy(other) for other in others), 1)
+
+
+def cut_power(program: str, work: Path, seed: int, cuts: int) -> Iterator[Violation]:
+    bed = Testbed(program, work, copies_of(seed))
+    yield from cut_and_finish(bed, prepare(bed, work, seed, LEVELS[0]), cuts)
+
+
+def upgrade(program: str, work: Path, seed: int, released: str) -> Iterator[Violation]:
+    """Each server gets the new program at a power cut. Further cuts interrupt the rise of the format level, and the scrub that seals."""
+    bed = Testbed(released, work, copies_of(seed))
+    bed.older = dict.fromkeys(SERVERS, released)
+    writers = prepare(bed, work, seed, LEVELS[1])
+
+    def raise_level() -> None:
+        # The servers may still count the old program's last mount.
+        bed.wait_for("the upgrade", lambda: bed.attempt("volume", "upgrade", VOLUME).returncode == 0, 1)
+
+    steps = [(f"the upgrade of {server}", [server], partial(bed.older.pop, server)) for server in random.sample(SERVERS, len(SERVERS))]
+    steps += [("`volume upgrade`", SERVERS, raise_level), ("the first scrub", SERVERS, lambda: bed.volume("scrub", check=False))]
+    for what, servers, step in steps:
+        cut_under_load(bed, writers, servers, step)
+        bed.program = released if bed.older else program
+        yield from (Violation(SHARED, kind, f"after {what}, {detail}") for kind, detail in check(bed, writers, scrubs=False))
+    yield from cut_and_finish(bed, writers, 2)
+    for brick in (brick for group in range(bed.groups) for brick in bed.bricks(group)):
+        for path, entry in objects(walk(directory(brick))).items():
+            if len(entry.attributes.get("trusted.brickraft.gfid", b"")) == GFID_BYTES:
+                yield Violation(SHARED, "unrepaired", f"{path} has no seal after a scrub")

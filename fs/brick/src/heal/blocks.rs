@@ -2,17 +2,25 @@
 
 use super::calls::{HealCall, ObjectInfo};
 use super::cx::Cx;
-use super::judge::{Candidate, Integrity, Standing, judge};
+use super::judge::{Candidate, Integrity, Permit, Standing, Verdict, judge};
+use super::loss::Loss;
+use super::proof::hold_briefly;
 use super::task::{Task, Work};
 use super::wire::{PROTOCOL, Side, Wire};
 use crate::checksums::calls::{BlockCall, Fix, Patch, Report, WINDOW_BLOCKS};
-use crate::checksums::layout::blocks_of;
+use crate::checksums::layout::{REGION_BLOCKS, blocks_of};
 use crate::checksums::{Block, BlockState, INVALID_SUM};
 use brickraft_vocabulary::checksum::{BLOCK_BYTES, NO_SUM, SUM_OF_ZEROS, block_sum};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
+
+/// The checksums of two different blocks are this close about once in a million times.
+const FLIPPED_BITS_MAX: u32 = 3;
+
+/// A block's number, the block as it was checked on both bricks, and which of the two is right.
+type Judged = (u64, [Block; 2], Verdict);
 
 /// Two copies of a block that are in sync. `are_covered`: all data of both files should have checksums.
 fn current_copies(copies: [Block; 2], are_covered: bool) -> [Candidate<u32>; 2] {
@@ -36,13 +44,26 @@ fn current_copies(copies: [Block; 2], are_covered: bool) -> [Candidate<u32>; 2] 
     })
 }
 
-/// The source's bad block, and that of the target of a heal. If both hold the same and the target's matches, it is the source's
-/// checksum that is damaged.
-fn bad_and_stale_copy(source: Block, target: Block) -> [Candidate<u32>; 2] {
-    let recorded = if target.actual == source.actual && target.has_sum_for(target.actual) { source.actual } else { source.stored };
+/// The source's bad block, and that of the target of a heal. If both hold the same and the target's matches, either the source's checksum
+/// is damaged or its disk has dropped a write. Where it `may_be_written`, only a checksum that is nearly right counts as damaged.
+fn bad_and_stale_copy(source: Block, target: Block, may_be_written: bool) -> [Candidate<u32>; 2] {
+    let is_no_other_sum =
+        !may_be_written || source.stored == INVALID_SUM || (source.stored ^ source.actual).count_ones() <= FLIPPED_BITS_MAX;
+    let has_damaged_sum = target.actual == source.actual && target.has_sum_for(target.actual) && is_no_other_sum;
+    let recorded = if has_damaged_sum { source.actual } else { source.stored };
     [
         Candidate { recorded: Some(recorded), ..Candidate::new(Some(source.actual), Integrity::Damaged, Standing::Source) },
         Candidate::new(Some(target.actual).filter(|sum| *sum != NO_SUM), Integrity::Unverified, Standing::Stale),
+    ]
+}
+
+/// The source's doubtful block, and that of a brick that was in sync at the crash. Unless that has what the source has recorded, the
+/// block may have been written since.
+fn doubtful_and_returning_copy(source: Block, target: Block) -> [Candidate<u32>; 2] {
+    let is_current = target.state == BlockState::Good && target.actual == source.stored;
+    [
+        Candidate::new(Some(source.actual), Integrity::Doubtful, Standing::Source),
+        Candidate::new(Some(target.actual), Integrity::Verified, if is_current { Standing::Current } else { Standing::Stale }),
     ]
 }
 
@@ -72,14 +93,15 @@ impl Copies {
         self.wire.call(self.sides[index], BlockCall::Fix(fix).encode(self.gfid)).await.map(drop)
     }
 
-    /// Gives blocks of the copy `to` the content that the other has. Each comes with its number, and as it was checked on both.
-    async fn transfer(&self, to: usize, blocks: &[(u64, [Block; 2], u32)]) -> Result<(), Errno> {
-        let needs_data = |(_, found, sum): &(u64, [Block; 2], u32)| found[to].actual != *sum;
+    /// Gives blocks of the copy `to` the content and the checksum of their winners.
+    async fn transfer(&self, to: usize, blocks: &[Judged]) -> Result<(), Errno> {
+        let needs_data = |(_, found, verdict): &Judged| found[to].actual != found[verdict.winner()].actual;
         let mut patches = Vec::new();
         for run in blocks.chunk_by(|a, b| a.0 + 1 == b.0 && needs_data(a) == needs_data(b)) {
             let fetch = needs_data(&run[0]).then(|| self.report(1 - to, BlockCall::Fetch(run[0].0..run[0].0 + run.len() as u64)));
             let mut data = if let Some(fetch) = fetch { Some(padded(&fetch.await?.data, run.len())) } else { None };
-            for &(block, found, sum) in run {
+            for &(block, found, verdict) in run {
+                let sum = found[verdict.winner()].actual;
                 let data = data.as_mut().map(|data| data.split_to(BLOCK_BYTES as usize));
                 if data.as_ref().is_some_and(|data| block_sum(data) != sum) {
                     return Err(Errno::ESTALE);
@@ -108,17 +130,19 @@ impl Copies {
             // A heal gives checksums to old data as it finds it, so they prove nothing against a copy that has none yet.
             let is_old = |index: usize| !reports[index].is_covered && found[index].state == BlockState::Unverified;
             let copies = current_copies(found, reports.iter().all(|report| report.is_covered));
-            match judge(&copies).map(|verdict| verdict.winner()) {
-                Some(winner) if found[winner].state == BlockState::Doubtful && found[1 - winner].in_doubt && state.has_more_copies => {
+            match judge(&copies).map(|verdict| (verdict.winner(), verdict)) {
+                Some((winner, _)) if found[winner].state == BlockState::Doubtful && found[1 - winner].in_doubt && state.has_more_copies => {
                     state.is_deferred = true
                 }
-                Some(winner) if is_old(1 - winner) && ![SUM_OF_ZEROS, found[winner].actual].contains(&found[1 - winner].actual) => {
+                Some((winner, _)) if is_old(1 - winner) && ![SUM_OF_ZEROS, found[winner].actual].contains(&found[1 - winner].actual) => {
                     state.has_conflict = true;
                 }
-                Some(winner) => {
+                Some((winner, verdict)) => {
                     let sum = found[winner].actual;
+                    state.is_unconfirmed |=
+                        found[winner].state == BlockState::Doubtful && (self.indexes().len() == 1 || found[1 - winner].actual != sum);
                     let outdated = self.indexes().filter(|&index| found[index].actual != sum || found[index].needs_sum());
-                    outdated.for_each(|index| repairs[index].push((number, found, sum)));
+                    outdated.for_each(|index| repairs[index].push((number, found, verdict)));
                 }
                 None if copies.iter().all(|copy| copy.integrity == Integrity::Damaged) => state.is_lost = true,
                 None => state.has_conflict = true,
@@ -135,13 +159,43 @@ impl Copies {
         Ok(state)
     }
 
+    /// Repairs the source's doubtful blocks from a target that was in sync at the crash, since a heal would copy them as they are.
+    /// Returns whether the heal is still going to replace data of the target by such a block.
+    async fn resolve_doubt(&self, blocks: Range<u64>) -> Result<bool, Errno> {
+        let (mut next, mut has_rest) = (Some(blocks.start), false);
+        while let Some(first) = next.filter(|first| *first < blocks.end) {
+            let (probe, region_end) =
+                (self.report(0, BlockCall::Check(first..first + 1)).await?, (first / REGION_BLOCKS + 1) * REGION_BLOCKS);
+            if !probe.blocks.first().is_some_and(|block| block.in_doubt) {
+                next = probe.next.map(|next| next.max(region_end));
+                continue;
+            }
+            let window = first..blocks.end.min(region_end).min(first + WINDOW_BLOCKS);
+            let ours = self.report(0, BlockCall::Check(window.clone())).await?;
+            next = ours.next;
+            if ours.blocks.iter().any(|block| block.state == BlockState::Doubtful) {
+                let (reports, mut repairs) = ([ours, self.report(1, BlockCall::Check(window)).await?], Vec::new());
+                for (number, found @ [source, target]) in pairs(first, &reports).filter(|(_, found)| found[0].state == BlockState::Doubtful)
+                {
+                    match judge(&doubtful_and_returning_copy(source, target)).filter(|verdict| verdict.winner() == 1) {
+                        Some(verdict) => repairs.push((number, found, verdict)),
+                        None => has_rest |= ![source.actual, SUM_OF_ZEROS].contains(&target.actual),
+                    }
+                }
+                self.transfer(0, &repairs).await?;
+            }
+        }
+        Ok(has_rest)
+    }
+
     /// Heals a window in which the source has bad blocks. One that the target cannot repair is copied as a bad block, unless the target
     /// has the same version of it.
-    async fn salvage(&self, window: Range<u64>) -> Result<(), Errno> {
+    async fn salvage(&self, _: Permit, window: Range<u64>, may_be_written: bool) -> Result<(), Errno> {
         let reports = self.check(&window).await?;
-        let repairs = pairs(window.start, &reports)
-            .filter(|&(_, [source, target])| source.state == BlockState::Bad && judge(&bad_and_stale_copy(source, target)).is_some());
-        self.transfer(0, &repairs.map(|(number, found)| (number, found, found[1].actual)).collect::<Vec<_>>()).await?;
+        let bad = pairs(window.start, &reports).filter(|(_, [source, _])| source.state == BlockState::Bad);
+        let repairs =
+            bad.filter_map(|(number, found)| Some((number, found, judge(&bad_and_stale_copy(found[0], found[1], may_be_written))?)));
+        self.transfer(0, &repairs.collect::<Vec<_>>()).await?;
         let blocks: Vec<_> = pairs(window.start, &self.check(&window).await?).collect();
         let is_bad = |(_, [source, _]): &(u64, [Block; 2])| source.state == BlockState::Bad;
         for run in blocks.chunk_by(|a, b| !is_bad(a) && !is_bad(b)) {
@@ -189,6 +243,8 @@ pub struct Reconciled {
     /// Another copy is compared afterwards, and may know what these two are in doubt about.
     pub has_more_copies: bool,
     is_deferred: bool,
+    /// A doubtful block was accepted although no other copy has the same.
+    pub is_unconfirmed: bool,
 }
 
 impl Reconciled {
@@ -228,12 +284,18 @@ impl Work for Reconciler {
 }
 
 /// Heals a file as [`brickraft_copy::Copier::copy`] does, but repairs a damaged source from the target where it can.
-pub(super) async fn copy_file(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, ranges: &[(u64, u64)]) -> Result<(), Errno> {
+pub(super) async fn copy_file(
+    cx: &Cx,
+    permit: Permit,
+    source: &ObjectInfo,
+    target: Option<&ObjectInfo>,
+    ranges: &[(u64, u64)],
+) -> Result<(), Errno> {
     let (gfid, mut source, mut ranges) = (source.attr.gfid, source.clone(), ranges.to_vec());
     let copies = Copies { wire: cx.wire.clone(), sides: [cx.source, cx.target], gfid };
     let Report { size, wrong_size, .. } = match copies.report(0, BlockCall::Check(0..0)).await {
         // The source keeps no checksums.
-        Err(Errno::EINVAL) => return cx.copier.copy(&source, target, &ranges).await,
+        Err(Errno::EINVAL) => return cx.copier(permit).copy(&source, target, &ranges).await,
         report => report?,
     };
     // Bytes beyond the recorded size are removed only if the target confirms it.
@@ -244,15 +306,27 @@ pub(super) async fn copy_file(cx: &Cx, source: &ObjectInfo, target: Option<&Obje
         ranges.push((source.attr.size.min(wrong_size.unwrap_or(size)), u64::MAX));
         source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
     }
-    let skipped = cx.copier.copy_readable(&source, target, &ranges).await?;
+    if let Some(target) = target.filter(|_| cx.restart.is_some()) {
+        let mut has_rest = false;
+        for &(start, end) in ranges.iter().filter(|(start, _)| *start < target.attr.size) {
+            has_rest |= copies.resolve_doubt(blocks_of(start, end.min(target.attr.size) - start)).await?;
+        }
+        if has_rest {
+            hold_briefly(cx, gfid).await;
+        }
+    }
+    // Without a journal's ranges, an equal mtime is the only sign that nothing was written while the target was away.
+    let is_idle = ranges.contains(&(0, u64::MAX)) && target.is_some_and(|target| target.attr.mtime == source.attr.mtime);
+    let may_be_written = cx.loss != Loss::Ignore && !is_idle;
+    let skipped = cx.copier(permit).copy_readable(&source, target, &ranges).await?;
     for blocks in skipped.iter().map(|(start, end)| blocks_of(*start, end - start)) {
         for first in blocks.clone().step_by(WINDOW_BLOCKS as usize) {
             // As a race, a failure would be left to a later round, which may not cover this range.
-            let salvaged = copies.salvage(first..blocks.end.min(first + WINDOW_BLOCKS)).await;
+            let salvaged = copies.salvage(permit, first..blocks.end.min(first + WINDOW_BLOCKS), may_be_written).await;
             salvaged.map_err(|error| if matches!(error, Errno::ESTALE | Errno::EINVAL) { Errno::EIO } else { error })?;
         }
     }
-    if skipped.is_empty() { Ok(()) } else { cx.copier.copy(&source, cx.stat(cx.target, gfid).await?.as_ref(), &[]).await }
+    if skipped.is_empty() { Ok(()) } else { cx.copier(permit).copy(&source, cx.stat(cx.target, gfid).await?.as_ref(), &[]).await }
 }
 
 #[cfg(test)]
@@ -270,6 +344,16 @@ mod tests {
             };
             states.into_iter().map(move |state| Block { stored, actual, state, in_doubt: state == BlockState::Doubtful, is_hole: false })
         })
+    }
+
+    #[test]
+    fn a_dropped_write_is_not_taken_for_a_damaged_checksum() {
+        let old = Block { stored: 0x1234_5678, actual: 0x1234_5678, state: BlockState::Good, in_doubt: false, is_hole: false };
+        let is_repaired = |stored, may_be_written| {
+            judge(&bad_and_stale_copy(Block { stored, state: BlockState::Bad, ..old }, old, may_be_written)).is_some()
+        };
+        assert!(!is_repaired(0x9abc_def0, true));
+        assert!(is_repaired(0x9abc_def0, false) && is_repaired(old.stored ^ 0x100, true));
     }
 
     #[test]

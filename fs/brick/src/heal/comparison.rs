@@ -5,6 +5,7 @@
 use super::blocks::copy_file;
 use super::calls::{CALL_BYTES_MAX, CHUNK_BYTES, HealCall, HealReturn, ObjectInfo, Signature};
 use super::cx::Cx;
+use super::judge::{Candidate, Integrity, Permit, Standing, judge};
 use super::loss::Loss;
 use super::repair_call::RepairCall;
 use super::wire::{self, Side};
@@ -46,7 +47,7 @@ pub(super) struct Comparison<'a> {
 impl<'a> Comparison<'a> {
     /// Reads both copies.
     pub async fn read(cx: &'a Cx, source: &Attr, target: &Attr) -> Result<Self, Errno> {
-        let signed = [cx.copier.signature(cx.source, source).await?, cx.copier.signature(cx.target, target).await?];
+        let signed = [cx.signature(cx.source, source).await?, cx.signature(cx.target, target).await?];
         let (gfid, size) = (source.gfid, source.size.max(target.size));
         let (mut contents, mut differing, mut offset) = ([(); 2].map(|()| (ContentSum::default(), true)), Vec::new(), 0);
         loop {
@@ -87,9 +88,17 @@ impl<'a> Comparison<'a> {
             // The content is right, and the signature is what was damaged.
             return cx.wire.call(bad.side, HealCall::Sign { gfid, signature: other.found }).await.map(|_| true);
         }
-        if !other.found.has_content_of(&signature) {
-            return Ok(false);
-        }
+        let content = |signature: Signature| Some((signature.sum, signature.size));
+        let copies = [
+            Candidate { recorded: content(signature), ..Candidate::new(content(bad.found), Integrity::Damaged, Standing::Current) },
+            Candidate::new(content(other.found), Integrity::Unverified, Standing::Stale),
+        ];
+        let Some(verdict) = judge(&copies) else { return Ok(false) };
+        self.overwrite(verdict.into(), index, signature).await.map(|()| true)
+    }
+
+    async fn overwrite(&self, _: Permit, index: usize, signature: Signature) -> Result<(), Errno> {
+        let (cx, gfid, bad, other) = (self.cx, self.gfid, &self.copies[index], &self.copies[1 - index]);
         for &(start, end) in &self.differing {
             let end = end.min(signature.size);
             for offset in (start..end).step_by(CALL_BYTES_MAX) {
@@ -103,42 +112,48 @@ impl<'a> Comparison<'a> {
                 }
             }
         }
-        if cx.copier.content_sum(bad.side, gfid, signature.size).await? == signature.sum { Ok(true) } else { Err(Errno::EIO) }
+        if cx.content_sum(bad.side, gfid, signature.size).await? == signature.sum { Ok(()) } else { Err(Errno::EIO) }
     }
 }
 
 /// Heals an object that is not a directory, as [`brickraft_copy::Copier::copy`] does, but never from a damaged source.
-pub(super) async fn copy_verified(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, ranges: &[(u64, u64)]) -> Result<(), Errno> {
+pub(super) async fn copy_verified(
+    cx: &Cx,
+    permit: Permit,
+    source: &ObjectInfo,
+    target: Option<&ObjectInfo>,
+    ranges: &[(u64, u64)],
+) -> Result<(), Errno> {
     let gfid = source.attr.gfid;
     if [source].into_iter().chain(target).any(|object| object.attr.kind != FileKind::File) {
-        return cx.copier.copy(source, target, ranges).await;
+        return cx.copier(permit).copy(source, target, ranges).await;
     }
     // Clients wait for heals between in-sync bricks, which copy only what was being written or has just been compared.
     let is_verified = ranges.contains(&(0, u64::MAX)) || (cx.loss != Loss::Ignore && !ranges.is_empty());
     if let Some(target) = target.filter(|_| is_verified)
-        && cx.copier.signature(cx.source, &source.attr).await?.is_some()
+        && cx.signature(cx.source, &source.attr).await?.is_some()
     {
-        match update(cx, source, target, ranges).await {
+        match update(cx, permit, source, target, ranges).await {
             // A client has written to it. The next round brings only the range that was written.
             Err(Errno::ESTALE) => {}
             other => return other,
         }
         let source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
-        return copy_file(cx, &source, cx.stat(cx.target, gfid).await?.as_ref(), ranges).await;
+        return copy_file(cx, permit, &source, cx.stat(cx.target, gfid).await?.as_ref(), ranges).await;
     }
-    copy_file(cx, source, target, ranges).await
+    copy_file(cx, permit, source, target, ranges).await
 }
 
-async fn update(cx: &Cx, source: &ObjectInfo, target: &ObjectInfo, ranges: &[(u64, u64)]) -> Result<(), Errno> {
+async fn update(cx: &Cx, permit: Permit, source: &ObjectInfo, target: &ObjectInfo, ranges: &[(u64, u64)]) -> Result<(), Errno> {
     let comparison = Comparison::read(cx, &source.attr, &target.attr).await?;
     let [ours, theirs] = &comparison.copies;
     if let Some(signature) = ours.mismatch()
         && (comparison.repair(0, signature).await? || theirs.signed == Some(signature))
     {
-        return cx.copier.copy_attributes(source, Some(target), false).await;
+        return cx.copier(permit).copy_attributes(source, Some(target), false).await;
     }
     let mut ranges =
         if comparison.differing.is_empty() && ours.is_readable { Vec::new() } else { [ranges, &comparison.differing].concat() };
     join_ranges(&mut ranges, usize::MAX);
-    copy_file(cx, source, Some(target), &ranges).await
+    copy_file(cx, permit, source, Some(target), &ranges).await
 }

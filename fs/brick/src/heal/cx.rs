@@ -1,13 +1,14 @@
 //! What the parts of a heal share: the way to both bricks, the plan, the counts, and what is still to be looked at.
 
-use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER};
-use super::healer::{ChangedNames, Direction, HealPlan, Progress};
+use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER, Signature};
+use super::healer::{ChangedNames, Direction, HealPlan, Progress, Restart};
+use super::judge::Permit;
 use super::leg::Span;
 use super::loss::{Loss, Restored};
 use super::wire::{self, Side, Wire};
 use crate::store::seals::Evidence;
-use brickraft_copy::{Copier, Purpose};
-use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_copy::{Copier, Counts, Purpose};
+use brickraft_vocabulary::fop::{Attr, Errno, Gfid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -47,7 +48,7 @@ pub(super) struct State {
 #[derive(Clone)]
 pub(super) struct Cx {
     pub wire: Wire,
-    pub copier: Copier,
+    copier: Copier,
     pub source: Side,
     pub target: Side,
     pub plan: Arc<HealPlan>,
@@ -56,6 +57,9 @@ pub(super) struct Cx {
     pub loss: Loss,
     /// The two bricks are in sync, so any difference is damage.
     pub is_repair: bool,
+    pub restart: Option<Arc<Restart>>,
+    /// See [`super::Healer::damaged`].
+    pub damaged: Arc<Mutex<Vec<Gfid>>>,
     pub restored: Restored,
     state: Arc<Mutex<State>>,
     counts: Arc<Mutex<Progress>>,
@@ -83,11 +87,37 @@ impl Cx {
             span: Span::default(),
             loss: Loss::Ignore,
             is_repair: false,
+            restart: None,
+            damaged: Arc::default(),
             restored: Restored::default(),
             state: Arc::default(),
             counts,
             refused: Arc::default(),
         }
+    }
+
+    /// Overwrites the target.
+    pub const fn copier(&self, _: Permit) -> &Copier {
+        &self.copier
+    }
+
+    /// Overwrites the source.
+    pub fn reverse_copier(&self, _: Permit) -> Copier {
+        Copier::new(self.wire.clone(), self.target, Purpose::Heal)
+    }
+
+    pub const fn copied(&self) -> &Arc<Counts> {
+        self.copier.counts()
+    }
+
+    /// See [`Copier::signature`].
+    pub async fn signature(&self, side: Side, attr: &Attr) -> Result<Option<Signature>, Errno> {
+        self.copier.signature(side, attr).await
+    }
+
+    /// See [`Copier::content_sum`].
+    pub async fn content_sum(&self, side: Side, gfid: Gfid, size: u64) -> Result<u128, Errno> {
+        self.copier.content_sum(side, gfid, size).await
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -112,6 +142,17 @@ impl Cx {
             lock(&self.refused).entry(gfid).or_insert(e);
         }
         Ok(())
+    }
+
+    /// Whether the target was in sync at a restart, and the object has not changed since.
+    pub fn is_current_at_target(&self, gfid: Gfid) -> bool {
+        self.restart.as_ref().and_then(|restart| restart.changed.as_ref()).is_some_and(|changed| !changed.contains(&gfid))
+    }
+
+    pub fn note_damaged(&self, gfid: Gfid) {
+        let mut damaged = lock(&self.damaged);
+        damaged.truncate(REFUSED_MAX - 1);
+        damaged.push(gfid);
     }
 
     /// So many were refused that no more are to be copied.

@@ -92,6 +92,12 @@ impl HealPlan {
     }
 }
 
+/// The target was in sync when the source's last process ended, so it has all that was synced until then.
+pub(crate) struct Restart {
+    /// The objects that have changed since, if that is known.
+    pub changed: Option<BTreeSet<Gfid>>,
+}
+
 /// How far a heal is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
@@ -141,6 +147,7 @@ pub struct Healer {
     counts: Arc<Mutex<Progress>>,
     copied: Arc<Counts>,
     refused: Arc<Mutex<BTreeMap<Gfid, Errno>>>,
+    damaged: Arc<Mutex<Vec<Gfid>>>,
     started: Option<Time>,
 }
 
@@ -159,22 +166,28 @@ impl Healer {
 
     /// The same, and it compares `names` too. Their directories must be items of the plan.
     pub(crate) fn with_names(direction: Direction, plan: HealPlan, names: ChangedNames, loss: Loss) -> Self {
-        Self::with(direction, plan, names, loss, None)
+        Self::with(direction, plan, names, (loss, None), None)
+    }
+
+    /// The first round for a brick that returns.
+    pub(crate) fn of_return(plan: HealPlan, names: ChangedNames, loss: Loss, restart: Option<Restart>) -> Self {
+        Self::with(Direction::Push, plan, names, (loss, restart), None)
     }
 
     /// One leg of a full heal of the other brick.
     pub(crate) fn of_leg(leg: Leg, loss: Loss) -> Self {
-        Self::with(Direction::Push, HealPlan::default(), ChangedNames::new(), loss, Some(leg))
+        Self::with(Direction::Push, HealPlan::default(), ChangedNames::new(), (loss, None), Some(leg))
     }
 
-    fn with(direction: Direction, plan: HealPlan, names: ChangedNames, loss: Loss, leg: Option<Leg>) -> Self {
+    fn with(direction: Direction, plan: HealPlan, names: ChangedNames, (loss, restart): (Loss, Option<Restart>), leg: Option<Leg>) -> Self {
         let (wire, counts) = (Wire::default(), Arc::new(Mutex::new(Progress::default())));
         let mut cx = Cx::new(wire.clone(), direction, plan, counts.clone());
-        cx.loss = loss;
+        (cx.loss, cx.restart) = (loss, restart.map(Arc::new));
         cx.state().names = names;
-        let (copied, refused) = (Arc::clone(cx.copier.counts()), Arc::clone(cx.refused()));
+        let (copied, refused) = (Arc::clone(cx.copied()), Arc::clone(cx.refused()));
+        let damaged = Arc::clone(&cx.damaged);
         let work = super::work::run(cx, leg);
-        Self { task: Task::new(wire, work), counts, copied, refused, started: None }
+        Self { task: Task::new(wire, work), counts, copied, refused, damaged, started: None }
     }
 
     /// Objects that a brick's disk did not take, or did not give, each with its reason: they differ still, and all others were
@@ -182,6 +195,11 @@ impl Healer {
     #[must_use]
     pub fn refused(&self) -> Vec<(Gfid, Errno)> {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|(&g, &e)| (g, e)).collect()
+    }
+
+    /// Some of the objects that still contradict their seals at the source. They need a repair once the target is in sync.
+    pub(crate) fn damaged(&self) -> Vec<Gfid> {
+        super::cx::lock(&self.damaged).clone()
     }
 
     /// How it ended, once it did. An error is one that the caller must deal with (`EIO`, `ENOSPC` of a brick); see also

@@ -10,6 +10,8 @@
 //!
 //! If several values remain, or none, nothing may be overwritten. In a heal only the source is current.
 
+use super::seals::Saved;
+
 /// What a copy's own seal or checksum says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Integrity {
@@ -50,7 +52,7 @@ impl<V> Candidate<V> {
     }
 }
 
-/// Permission to overwrite the other copies. Only [`judge`] makes one.
+/// Which copy is right. Only [`judge`] makes one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Verdict(usize);
 
@@ -58,6 +60,33 @@ impl Verdict {
     /// The index of the first copy that is right.
     pub const fn winner(self) -> usize {
         self.0
+    }
+}
+
+/// Permission to overwrite or delete a copy. Each function of a repair that does so needs one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Permit(());
+
+impl From<Verdict> for Permit {
+    fn from(_: Verdict) -> Self {
+        Self(())
+    }
+}
+
+impl From<Saved> for Permit {
+    fn from(_: Saved) -> Self {
+        Self(())
+    }
+}
+
+impl Permit {
+    pub fn if_absent<V>(copy: Option<V>) -> Option<Self> {
+        copy.is_none().then_some(Self(()))
+    }
+
+    /// For a copy that has what it is about to get.
+    pub fn if_equal<V: PartialEq>(copy: V, source: V) -> Option<Self> {
+        (copy == source).then_some(Self(()))
     }
 }
 

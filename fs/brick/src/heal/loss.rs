@@ -11,9 +11,9 @@
 
 use super::calls::{ExactAttr, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::{Cx, OBJECTS_MAX, lock};
+use super::judge::Permit;
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
-use brickraft_copy::{Copier, Purpose};
 use brickraft_vocabulary::fop::{Errno, Gfid, NAME_BYTES_MAX};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -108,9 +108,11 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     } else {
         None
     };
-    if !found.is_dir && cx.stat(cx.source, gfid).await?.is_none() {
+    if !found.is_dir
+        && let Some(permit) = Permit::if_absent(cx.stat(cx.source, gfid).await?)
+    {
         let copy = cx.stat(cx.target, gfid).await?.ok_or(Errno::ENOENT)?;
-        if let Err(e) = Copier::new(cx.wire.clone(), cx.target, Purpose::Heal).copy(&copy, None, &[]).await {
+        if let Err(e) = cx.reverse_copier(permit).copy(&copy, None, &[]).await {
             return cx.ask(HealCall::Remove { gfid }).await.and(Err(e));
         }
     }

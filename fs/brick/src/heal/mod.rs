@@ -40,8 +40,8 @@
 //! end with `unresolved == 0`; otherwise heal the buckets, or everything.
 //!
 //! **Scrub** repairs a file that does not match its signature at once. Its other findings are suspicions (an operation may have
-//! reached one brick only); the core freezes, scrubs the suspects again, and heals by the second report. `scrub/decide.rs`
-//! covers signatures. Other findings go to `judge.rs`, with all copies (`copies.rs`); what that cannot decide is reported.
+//! reached one brick only); the core freezes, scrubs the suspects again, and heals by the second report. `judge.rs`
+//! chooses among the copies, by their signatures (`scrub/decide.rs`) or seals (`copies.rs`); what it cannot decide is reported.
 //!
 //! Invariants of absence: heal has no clock, socket, thread or file of its own, save `scrub/hasher.rs`, the one place that
 //! hosts tokio-uring (hashing cold files off the brick's thread).
@@ -84,6 +84,7 @@ pub use calls::{
 pub use changes::{ChangeLimits, ChangeSet};
 pub(crate) use execute::{batch, chunk_sums, inspect};
 pub use execute::{execute, xattr_sum};
+pub(crate) use healer::Restart;
 pub use healer::{Direction, HealItem, HealPlan, Healer, Progress, Step, heal_objects};
 pub(crate) use leg::Leg;
 pub use loss::Loss;

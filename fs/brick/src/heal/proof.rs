@@ -1,49 +1,65 @@
 //! The source of a heal has to prove by its seals that it is intact, before the target loses attributes or names.
 
-use super::calls::{HealCall, HealReturn, NameEntry, OBJECTS_MAX, ObjectInfo, STRANGER};
+use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, STRANGER};
 use super::cx::{Cx, lock};
-use super::judge::{Candidate, Integrity, Standing, judge};
+use super::judge::{Candidate, Integrity, Permit, Standing, judge};
 use super::loss::{Loss, refuse};
 use super::seals::{self, inspect, inspect_fully, integrity};
 use crate::store::seals::{Digests, Evidence, Retention, Seal, SealCall, SealReturn, name_hash};
-use brickraft_copy::{Copier, Purpose};
-use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 
 /// With more names, some subset could match a 64-bit sum by chance.
 const COMBINED_MAX: usize = 32;
 
-/// Repairs the source's attributes if the target has the recorded ones. Returns the source's digests if they are still not met.
-pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Option<&ObjectInfo>) -> Result<Option<Digests>, Errno> {
+/// What [`verify_source`] has found.
+pub(super) struct Proof {
+    /// For the target's attributes and size. Its data is judged by the checksums. `None`: the target's copy stays as it is.
+    pub permit: Option<Permit>,
+    /// The source's recorded digests, if they are still not met.
+    pub unmet: Option<Digests>,
+}
+
+fn candidate(found: &Evidence, standing: Standing) -> Candidate<Digests> {
+    let Seal { digests: recorded, version, .. } = found.recorded();
+    Candidate { recorded, version, ..Candidate::new(Some(found.digests), integrity(found), standing) }
+}
+
+/// Repairs the source's attributes if the target has the recorded ones, or a later version that the source has lost.
+pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Option<&ObjectInfo>) -> Result<Proof, Errno> {
     let gfid = source.attr.gfid;
     let ours = inspect(cx, cx.source, gfid, false).await?;
     let size = |o: &ObjectInfo| (o.attr.kind == FileKind::File).then_some(o.attr.size);
     let key = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum, size(o));
     let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
     let unmet = ours.recorded().digests.filter(|_| ours.is_broken());
-    let Some(target) = target.filter(|target| unmet.is_some() || may_be_newer(target)) else { return Ok(unmet) };
-    let theirs = inspect(cx, cx.target, gfid, false).await?;
-    let candidate = |found: &Evidence, standing| Candidate {
-        recorded: found.recorded().digests,
-        version: found.recorded().version,
-        ..Candidate::new(Some(found.digests), integrity(found), standing)
+    unmet.inspect(|_| cx.note_damaged(gfid));
+    let alone = judge(&[candidate(&ours, Standing::Source)]).filter(|_| !target.is_some_and(may_be_newer)).map(Permit::from);
+    let target = match (alone.or_else(|| Permit::if_absent(target)), target) {
+        (permit @ Some(_), _) => return Ok(Proof { permit, unmet }),
+        (None, target) => target.ok_or(Errno::ENOENT)?,
     };
+    let theirs = inspect(cx, cx.target, gfid, false).await?;
     let (path, version) = (format!("<gfid:{gfid}>"), theirs.recorded().version);
     let differs = ours.digests != theirs.digests || size(source) != size(target);
     let is_behind = differs && unmet.is_none() && theirs.is_verified() && version > ours.recorded().version;
     let has_lost_write =
         is_behind && seals::call(cx, cx.source, SealCall::HasApplied { seq: version }).await? == Some(SealReturn::Answer(true));
-    let standing = if has_lost_write { Standing::Current } else { Standing::Stale };
-    match judge(&[candidate(&ours, Standing::Source), candidate(&theirs, standing)]).map(|verdict| verdict.winner()) {
-        // A lost write since the last sync looks like a power cut.
-        Some(0) if is_behind && size(target) > size(source) => {
-            let _ = seals::save(cx, cx.target, gfid, &path, Retention::Temporary, u64::MAX).await;
-        }
-        Some(0) => {}
-        // What never changes is left to the repair between copies in sync, which locks the object.
-        _ if source.target != target.target && theirs.is_verified() => source.clone_from(target),
-        Some(_) if cx.loss == Loss::Refuse => return Err(refuse(cx)),
-        Some(_) => {
-            let (copier, mut right) = (Copier::new(cx.wire.clone(), cx.target, Purpose::Heal), target.clone());
+    let is_current = unmet.is_some() && cx.is_current_at_target(gfid);
+    let standing = if has_lost_write || is_current { Standing::Current } else { Standing::Stale };
+    let Some(verdict) = judge(&[candidate(&ours, Standing::Source), candidate(&theirs, standing)]) else {
+        // Otherwise the source may have lost a change that the target never got.
+        let is_seal_behind = unmet.is_some_and(|recorded| recorded.rights == 0) || version > ours.recorded().version;
+        let is_only_the_seal = theirs.is_verified() && theirs.digests == ours.digests && is_seal_behind;
+        let permit = keep_attributes(cx, &target.attr, Permit::if_equal(theirs.digests, ours.digests)).await?;
+        return Ok(Proof { permit, unmet: unmet.filter(|_| !is_only_the_seal) });
+    };
+    match verdict.winner() {
+        0 => {}
+        // The repair between copies in sync locks the object, and can also replace what never changes.
+        _ if is_current || (source.target != target.target && theirs.is_verified()) => return Ok(Proof { permit: None, unmet: None }),
+        _ if cx.loss == Loss::Refuse => return Err(refuse(cx)),
+        _ => {
+            let (copier, mut right) = (cx.reverse_copier(verdict.into()), target.clone());
             if has_lost_write && source.attr.kind == FileKind::File {
                 if right.attr.size < source.attr.size {
                     seals::save(cx, cx.source, gfid, &path, Retention::Permanent, u64::MAX).await?;
@@ -57,12 +73,32 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Opti
             *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
             cx.counts().objects_restored += 1;
         }
-        // Only the seal is damaged.
-        None if theirs.is_verified() && theirs.digests == ours.digests && unmet.is_some_and(|recorded| recorded.rights == 0) => {}
-        None if theirs.digests == ours.digests || target.attr.kind != FileKind::File => return Ok(unmet),
-        None => return seals::save(cx, cx.target, gfid, &path, Retention::Permanent, 0).await.map(|()| unmet),
     }
-    Ok(None)
+    Ok(Proof { permit: Some(verdict.into()), unmet: None })
+}
+
+/// No copy has won. The target's attributes are held, unless they are the `same` as the source's. What cannot be held stays.
+async fn keep_attributes(cx: &Cx, target: &Attr, same: Option<Permit>) -> Result<Option<Permit>, Errno> {
+    if same.is_some() || !matches!(target.kind, FileKind::File | FileKind::Dir) {
+        return Ok(same);
+    }
+    let path = format!("<gfid:{}> (attributes only)", target.gfid);
+    Ok(Some(seals::save(cx, cx.target, target.gfid, &path, Retention::Permanent, 0).await?.into()))
+}
+
+/// Holds a returning brick's file for a while if no journal says what has changed in it, and it may be newer than the source's.
+/// A write that the source has lost since its last sync looks like a power cut.
+pub(super) async fn hold_if_newer(cx: &Cx, source: &Attr, target: &Attr, ranges: &[(u64, u64)]) {
+    let is_compared_whole = cx.loss != Loss::Ignore && target.kind == FileKind::File && ranges.contains(&(0, u64::MAX));
+    let differs = (source.size, source.mtime) != (target.size, target.mtime);
+    if is_compared_whole && differs && target.size > 0 && (cx.restart.is_some() || target.mtime > source.mtime) {
+        hold_briefly(cx, target.gfid).await;
+    }
+}
+
+/// Holds the target's file if there is room.
+pub(super) async fn hold_briefly(cx: &Cx, gfid: Gfid) {
+    let _ = seals::save(cx, cx.target, gfid, &format!("<gfid:{gfid}>"), Retention::Temporary, u64::MAX).await;
 }
 
 /// A copy of a damaged object must not verify.
@@ -145,21 +181,18 @@ pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>,
     };
     let integrity = found.imbalance().map_or(Integrity::Unverified, |sum| if sum == 0 { Integrity::Verified } else { Integrity::Damaged });
     let retention = match judge(&[Candidate::new(found.names, integrity, Standing::Source)]) {
-        _ if cx.is_repair => Retention::Permanent,
-        Some(_) if integrity == Integrity::Verified => Retention::None,
+        _ if cx.is_repair => Err(Retention::Permanent),
+        Some(verdict) if integrity == Integrity::Verified => Ok(verdict.into()),
         Some(_) => return Ok(true),
         None if !is_listed && cx.loss != Loss::Ignore => {
             cx.look_at(dir, true);
             return Ok(false);
         }
-        None if cx.loss == Loss::Ignore => Retention::Permanent,
+        None if cx.loss == Loss::Ignore => Err(Retention::Permanent),
         None if cx.loss == Loss::Refuse => return Err(refuse(cx)),
-        None => explain_imbalance(cx, dir, &found, &names, &added).await?,
+        None => Err(explain_imbalance(cx, dir, &found, &names, &added).await?),
     };
-    for part in names.chunks(OBJECTS_MAX) {
-        seals::call(cx, cx.target, SealCall::Retain { gfids: part.iter().map(|entry| entry.gfid).collect(), retention }).await?;
-    }
-    Ok(true)
+    seals::retain(cx, &names.iter().map(|entry| entry.gfid).collect::<Vec<_>>(), retention).await.map(|()| true)
 }
 
 #[cfg(test)]

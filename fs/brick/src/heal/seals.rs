@@ -1,8 +1,8 @@
 //! Reads and renews the seals of either brick. A brick without seals, as of an earlier release, gives no evidence.
 
-use super::calls::{ObjectInfo, STRANGER};
+use super::calls::{OBJECTS_MAX, ObjectInfo, STRANGER};
 use super::cx::Cx;
-use super::judge::Integrity;
+use super::judge::{Integrity, Permit};
 use super::tree::some_entries;
 use super::wire::{PROTOCOL, Side};
 use crate::store::seals::{Evidence, Retention, Seal, SealCall, SealReturn, name_hash};
@@ -100,11 +100,23 @@ pub(super) async fn renew_names(cx: &Cx, side: Side, dir: Gfid) -> Result<(), Er
     Ok(())
 }
 
-/// Puts a copy of a file aside, with its data up to `end`.
-pub(super) async fn save(cx: &Cx, side: Side, gfid: Gfid, path: &str, retention: Retention, end: u64) -> Result<(), Errno> {
+/// Shows that a copy was put aside, unless its brick is of an earlier release.
+pub(crate) struct Saved(());
+
+/// These objects are about to lose a name on the target, and are held unless there is a permit.
+pub(super) async fn retain(cx: &Cx, gfids: &[Gfid], retention: Result<Permit, Retention>) -> Result<(), Errno> {
+    let retention = retention.err().unwrap_or(Retention::None);
+    for part in gfids.chunks(OBJECTS_MAX) {
+        call(cx, cx.target, SealCall::Retain { gfids: part.to_vec(), retention }).await?;
+    }
+    Ok(())
+}
+
+/// Puts a copy of a file aside, with its data up to `end`. Of a directory it saves the attributes, with an `end` of 0.
+pub(super) async fn save(cx: &Cx, side: Side, gfid: Gfid, path: &str, retention: Retention, end: u64) -> Result<Saved, Errno> {
     let mut offset = 0;
     while let Some(SealReturn::Next(next)) = call(cx, side, SealCall::Save { gfid, path: path.into(), retention, offset, end }).await? {
         offset = Some(next).filter(|next| *next > offset).ok_or(PROTOCOL)?;
     }
-    Ok(())
+    Ok(Saved(()))
 }

@@ -8,7 +8,7 @@ use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
 use super::loss::restore;
-use super::proof::{pass_on_damage, remove_unknown_names, verify_source};
+use super::proof::{Proof, hold_if_newer, pass_on_damage, remove_unknown_names, verify_source};
 use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
@@ -342,9 +342,13 @@ async fn heal_pair(cx: &Cx, gfid: Gfid, source: Option<ObjectInfo>, target: Opti
 
 async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectInfo>, item: &HealItem) -> Result<(), Errno> {
     let gfid = source.attr.gfid;
-    let damage = if item.merge && target.is_some() { None } else { verify_source(cx, &mut source, target.as_ref()).await? };
+    if item.merge && target.is_some() && source.attr.kind == FileKind::Dir {
+        return heal_dir(cx, gfid, target.as_ref(), item).await;
+    }
+    let Proof { permit, unmet: damage } = verify_source(cx, &mut source, target.as_ref()).await?;
     // The target's link text is damaged. Its names return when their directories are compared.
     if damage.is_none()
+        && permit.is_some()
         && target.as_ref().is_some_and(|target| target.target != source.target)
         && seals::inspect(cx, cx.target, gfid, false).await?.is_broken()
     {
@@ -352,15 +356,21 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
         target = None;
     }
     if source.attr.kind == FileKind::Dir {
-        heal_dir(cx, &source, target.as_ref(), item).await?;
-    } else {
-        copy_verified(cx, &source, target.as_ref(), &item.data).await?;
+        heal_dir(cx, gfid, target.as_ref(), item).await?;
+        if let Some(permit) = permit {
+            cx.copier(permit).copy_attributes(&source, target.as_ref(), false).await?;
+        }
+    } else if let Some(permit) = permit {
+        if let Some(target) = &target {
+            hold_if_newer(cx, &source.attr, &target.attr, &item.data).await;
+        }
+        copy_verified(cx, permit, &source, target.as_ref(), &item.data).await?;
     }
     if let Some(digests) = damage { pass_on_damage(cx, gfid, digests).await } else { Ok(()) }
 }
 
-async fn heal_dir(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, item: &HealItem) -> Result<(), Errno> {
-    let gfid = source.attr.gfid;
+/// Its place and its names. The target holds the objects that lose their names, unless [`super::proof::review_names`] has a permit.
+async fn heal_dir(cx: &Cx, gfid: Gfid, target: Option<&ObjectInfo>, item: &HealItem) -> Result<(), Errno> {
     if target.is_some_and(|t| t.attr.kind != FileKind::Dir) {
         return Err(Errno::EEXIST);
     }
@@ -376,10 +386,7 @@ async fn heal_dir(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, ite
     } else if let Some(names) = names {
         heal_names(cx, gfid, &names).await?;
     }
-    if item.merge && target.is_some() {
-        return Ok(());
-    }
-    cx.copier.copy_attributes(source, target, false).await
+    Ok(())
 }
 
 /// Of items given more than once, everything that any of them names.

@@ -58,6 +58,10 @@ pub struct Context<S: ?Sized> {
     pub awaits_mounts: bool,
     pub hold_records: super::HoldRecords,
     pub role: Role,
+    /// An earlier process has run this brick.
+    pub has_restarted: bool,
+    /// The bricks that were in sync with this one when its last process ended, and have not been since. They have all that it had synced.
+    pub in_sync_at_start: Vec<BrickId>,
     pub lease: Time,
     pub format_level: FormatLevel,
     /// What the file systems of all members can hold.
@@ -105,6 +109,8 @@ impl<S: Disk> Context<S> {
             awaits_mounts: false,
             hold_records: Default::default(),
             role: Role::Outsider,
+            has_restarted: meta.epoch != 0,
+            in_sync_at_start: Vec::new(),
             lease: Time(0),
             // A core that is never told a level writes only what 0.3.0 reads.
             format_level: FormatLevel::V3,

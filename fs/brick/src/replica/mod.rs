@@ -457,6 +457,12 @@ impl<S: Disk> ReplicaCore<S> {
         self.parts.local.integrity.next_to_read(&mut self.cx, now, wall, pace)
     }
 
+    /// The objects that [`Self::next_to_read`] could not verify by their seals. The primary must hear of each ([`AdminRequest::Mend`]).
+    #[doc(hidden)]
+    pub fn take_unverified(&mut self) -> Vec<Gfid> {
+        std::mem::take(&mut self.parts.local.integrity.suspects)
+    }
+
     /// A file was read: the sum of its content, and its length. True: this copy is not what was signed, and the primary, which
     /// is another brick, must hear of it ([`AdminRequest::Mend`]).
     pub fn was_read(&mut self, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool {

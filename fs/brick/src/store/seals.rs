@@ -57,8 +57,12 @@ impl Evidence {
         Some(self.recorded().names? ^ self.names?)
     }
 
+    pub fn has_wrong_attributes(&self) -> bool {
+        self.recorded().digests.is_some_and(|recorded| recorded != self.digests)
+    }
+
     pub fn is_broken(&self) -> bool {
-        self.recorded().digests.is_some_and(|recorded| recorded != self.digests) || self.imbalance().is_some_and(|sum| sum != 0)
+        self.has_wrong_attributes() || self.imbalance().is_some_and(|sum| sum != 0)
     }
 
     /// Whether all that was looked at is recorded, and matches.
@@ -70,6 +74,16 @@ impl Evidence {
     pub fn is_unreadable(&self) -> bool {
         self.recorded().digests.is_some_and(|recorded| (recorded.identity, recorded.layout) != (self.digests.identity, self.digests.layout))
     }
+}
+
+/// What a directory's seal says about its names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NameCheck {
+    /// They match, or there is no seal.
+    Passed,
+    Wrong,
+    /// They are too many to be listed at once.
+    TooMany,
 }
 
 /// How long an object is held after a repair has removed or replaced it.
@@ -140,8 +154,8 @@ pub trait SealStore {
     /// Whether an object contradicts its seal. `is_thorough`: also if it has gained its first attribute, or lost its last name.
     fn is_broken(&mut self, gfid: Gfid, is_thorough: bool) -> bool;
 
-    /// Whether it is a small directory whose names contradict its seal. It is listed only if it has changed since the last call.
-    fn has_wrong_names(&mut self, gfid: Gfid) -> bool;
+    /// Verifies the names of a directory that is open. It is listed again only if something else than this store has changed it.
+    fn check_names(&mut self, gfid: Gfid) -> NameCheck;
 
     /// The objects that lookups and listings have found to do so since the last call.
     fn take_broken(&mut self) -> Vec<Gfid>;

@@ -32,6 +32,7 @@ pub(super) struct Job {
     /// `FOR_MOVER` or `FOR_TRIM`.
     pub purpose: Option<TimeSpec>,
     /// Set for jobs that change versions. If they trusted a name that only this disk has lost, they would damage all copies.
+    /// Other jobs rely on the directory's seal where they can.
     pub confirms_missing: bool,
 }
 
@@ -101,7 +102,7 @@ impl Job {
 
     /// The core asks a second brick. If that has the name, the repair of this disk ends the tenure.
     async fn confirm_missing(&self, lookup: Fop) -> Res {
-        if self.confirms_missing && self.view(|view| Ok(view.may_have_lost(&lookup)))? {
+        if self.view(|view| Ok(view.may_have_lost(&lookup) && (self.confirms_missing || view.is_too_large_to_verify(&lookup))))? {
             except(Errno::ENOENT, Box::pin(self.call(lookup)).await)?;
         }
         Ok(())

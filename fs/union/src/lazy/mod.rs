@@ -32,8 +32,8 @@
 //! - Bits are kept in memory and go to the disk in batches after the data, so a write costs no sync. A bit that is lost
 //!   shows the lower file, which is what was synced last.
 //! - The number that a copied-up file carries says that there may be a mark, so a lookup of any other costs no call more;
-//!   reads and writes of all others have one branch more. The exception is files that are sparse or reach `lazy-cpup`, in directories
-//!   that are not impure: somebody may have moved them there.
+//!   reads and writes of all others have one branch more. The exception is directories that are not impure, since somebody may have moved
+//!   a copy there: all their files if the branch has had a lazy copy, and otherwise those that are sparse or reach `lazy-cpup`.
 //! - A bitmap does not outlive its file, since both the making and the removal hold the file by a second name in the work
 //!   directory, where the sweep finds it. Where it does all the same (a full disk, or somebody removes the file in its
 //!   branch) it is harmless, and `del:` looks for the file before it counts it.
@@ -331,7 +331,8 @@ impl LazyFiles {
     /// Whether a file may be a lazy copy. Its attributes can take as much space as it lacks, so not each one looks sparse.
     pub(super) fn may_lack_data(&self, slot: &Slot, stat: &Stat) -> bool {
         let is_eligible = || stat.size >= self.bytes_min.load(Ordering::Acquire) && slot.writable();
-        stat.kind == FileKind::File && (stat.blocks.saturating_mul(512) < stat.size || is_eligible())
+        stat.kind == FileKind::File
+            && (stat.blocks.saturating_mul(512) < stat.size || slot.has_lazy_copies.load(Ordering::Acquire) || is_eligible())
     }
 }
 

@@ -230,6 +230,7 @@ fn look_for(slot: &Slot, dir: &Handle, unseen: &mut Vec<Mark>, found: &mut Vec<M
 fn make_bitmap(target: &Slot, mark: &Mark) -> Res<()> {
     let branch = &target.branch;
     let (dir, name) = (target.directory(&target.root, LAZY)?, mark.bitmap());
+    target.has_lazy_copies.store(true, Ordering::Release);
     branch.make(&dir, &name, &New { kind: FileKind::File, mode: 0o600, ..OURS })?;
     let file = branch.open(At::Name(&dir, &name), Open::Write)?;
     let size = bytes_for(mark.size.div_ceil(mark.block));

@@ -46,6 +46,9 @@ impl Worker for Scrubber {
     async fn work(&mut self) -> Result<Progress> {
         let Self { env, id, server, .. } = self;
         let Some((pace, rate)) = pace(&env.view(), *id) else { return Ok(Progress::Idle) };
+        for gfid in server.with_core(|core, _, _| core.take_unverified()).unwrap_or_default() {
+            report_damage(env, *id, gfid).await;
+        }
         let job = match server.with_core(|core, now, wall| (core.next_to_read(now, wall, pace), now)) {
             None => return Ok(Progress::Done),
             Some((Next::File(job), _)) => job,
@@ -120,6 +123,6 @@ async fn report_damage(env: &Environment, id: BrickId, gfid: Gfid) {
     };
     let ask = Ask::BrickAdmin { brick: primary, request: AdminRequest::Mend(gfid) };
     if let Err(e) = ask_over::<Value>(&*env.network, address, &ask, PEER_ANSWER).await {
-        tracing::warn!(%gfid, %e, "cannot report a damaged file to the primary yet");
+        tracing::warn!(%gfid, %e, "cannot report a suspect object to the primary yet");
     }
 }

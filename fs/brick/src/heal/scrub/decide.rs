@@ -1,6 +1,7 @@
-//! Which of two copies is right: a table, tested over all its cases. It never guesses.
+//! What the signatures of two copies prove, below format level 4. The [`judge`] chooses between them.
 
 use crate::heal::Signature;
+use crate::heal::judge::{Candidate, Integrity, Standing, judge};
 use brickraft_vocabulary::fop::{Attr, TimeSpec};
 
 /// One brick's copy of an object.
@@ -81,44 +82,35 @@ pub fn decide(local: &Seen, remote: &Seen, recorded: Option<TimeSpec>) -> Verdic
         return Verdict::Undecidable(Doubt::Identity);
     }
     let signatures: Vec<Signature> = local.signature.iter().chain(&remote.signature).copied().collect();
-    let has = |test: &dyn Fn(&Seen, &Signature) -> bool| {
-        let one = |seen: &Seen| signatures.iter().any(|s| test(seen, s));
-        (one(local), one(remote))
-    };
-    let signed_content = |seen: &Seen, s: &Signature| s.sum == seen.content && s.size == seen.attr.size;
-    let same_time = |seen: &Seen, s: &Signature| s.mtime == seen.attr.mtime;
+    let content = |seen: &Seen| (seen.content, seen.attr.size);
+    let signed_content = |seen: &Seen, s: &Signature| (s.sum, s.size) == content(seen);
+    let has = |test: &dyn Fn(&Signature) -> bool| signatures.iter().any(test);
+    let signed_time = |seen: &Seen| has(&|s| s.mtime == seen.attr.mtime);
     let is_recorded = |seen: &Seen| recorded == Some(seen.attr.mtime);
+    let by = |reason, is_verified: &dyn Fn(&Seen) -> bool| ask_judge([local, remote].map(is_verified), reason);
 
-    if (local.content, local.attr.size) != (remote.content, remote.attr.size) {
-        return either(has(&|seen, s| signed_content(seen, s) && same_time(seen, s)), Reason::Signature)
-            .or_else(|| either(has(&signed_content), Reason::SignedContent))
-            .unwrap_or_else(|| match (has(&same_time), is_recorded(local), is_recorded(remote)) {
-                ((true, _) | (_, true), ..) => Verdict::Undecidable(Doubt::BothDamaged),
-                (_, true, false) => Verdict::Local(Reason::UnalteredTime),
-                (_, false, true) => Verdict::Remote(Reason::UnalteredTime),
-                _ => Verdict::Undecidable(Doubt::NoWitness),
-            });
+    if content(local) != content(remote) {
+        let verdict = by(Reason::Signature, &|seen| has(&|s| signed_content(seen, s) && s.mtime == seen.attr.mtime))
+            .or_else(|| by(Reason::SignedContent, &|seen| has(&|s| signed_content(seen, s))));
+        return match verdict {
+            Some(verdict) => verdict.unwrap_or(Verdict::Undecidable(Doubt::BothSigned)),
+            None if signed_time(local) || signed_time(remote) => Verdict::Undecidable(Doubt::BothDamaged),
+            None => by(Reason::UnalteredTime, &is_recorded).flatten().unwrap_or(Verdict::Undecidable(Doubt::NoWitness)),
+        };
     }
     if local.attr.mtime != remote.attr.mtime {
-        let (l, r) = has(&same_time);
-        return match (l || is_recorded(local), r || is_recorded(remote)) {
-            (true, false) => Verdict::Local(Reason::UnalteredTime),
-            (false, true) => Verdict::Remote(Reason::UnalteredTime),
-            _ => Verdict::Undecidable(Doubt::NoWitness),
-        };
+        let verdict = by(Reason::UnalteredTime, &|seen| signed_time(seen) || is_recorded(seen));
+        return verdict.flatten().unwrap_or(Verdict::Undecidable(Doubt::NoWitness));
     }
     let rest = |seen: &Seen| (seen.attr.mode, seen.attr.uid, seen.attr.gid, seen.xattr_sum);
     if rest(local) == rest(remote) { Verdict::Same } else { Verdict::Undecidable(Doubt::Attributes) }
 }
 
-/// A verdict when at least one of two has what the reason asks for.
-const fn either(who: (bool, bool), reason: Reason) -> Option<Verdict> {
-    match who {
-        (true, false) => Some(Verdict::Local(reason)),
-        (false, true) => Some(Verdict::Remote(reason)),
-        (true, true) => Some(Verdict::Undecidable(Doubt::BothSigned)),
-        (false, false) => None,
-    }
+/// Judges the local and the remote copy, which differ. The outer `None`: neither is verified. The inner: none wins.
+pub(super) fn ask_judge(are_verified: [bool; 2], reason: Reason) -> Option<Option<Verdict>> {
+    let integrity = |index: usize| if are_verified[index] { Integrity::Verified } else { Integrity::Unverified };
+    let verdict = judge(&[0, 1].map(|index| Candidate::new(Some(index), integrity(index), Standing::Current)));
+    are_verified.contains(&true).then(|| verdict.map(|verdict| [Verdict::Local, Verdict::Remote][verdict.winner()](reason)))
 }
 
 #[cfg(test)]

@@ -127,6 +127,8 @@ pub struct Patrol {
     rotten: BTreeMap<Gfid, (Time, u32)>,
     /// The brick keeps block checksums, so it signs no file.
     pub(crate) has_block_sums: bool,
+    /// The objects that the last call for the next file has come across in the round.
+    pub(crate) visited: Vec<Gfid>,
 }
 
 impl Patrol {
@@ -141,6 +143,7 @@ impl Patrol {
             signing_due: Time(0),
             rotten: BTreeMap::new(),
             has_block_sums: false,
+            visited: Vec::new(),
         }
     }
 
@@ -192,6 +195,7 @@ impl Patrol {
 
     fn choose<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, wall: TimeSpec, pace: Pace, defer: Defer<'_, S>) -> Next {
         self.round.has_block_sums = self.has_block_sums;
+        self.visited.clear();
         let rest = (!self.has_block_sums).then_some(pace.rest);
         let again = self.rotten.iter().find(|(_, (at, _))| *at <= now).map(|(g, _)| *g);
         if let Some(gfid) = again {
@@ -213,6 +217,7 @@ impl Patrol {
             }
             let next = if signs { self.signing.next(store, self.first, defer) } else { self.round.next(store, defer) };
             let Some(gfid) = next else { continue };
+            self.visited.extend((!signs).then_some(gfid));
             match look(store, gfid, wall, rest) {
                 Look::Signed(job) if !signs => return Next::File(job),
                 Look::Unsigned(job) => return Next::File(job),

@@ -4,7 +4,7 @@
 //! like damage. It looks twice, and what it then finds is still only a suspicion. Before repairing, the caller freezes and
 //! drains, looks at the suspects again ([`Scrubber::again`]), and heals by [`ScrubReport::repairs`] of that second report.
 
-use super::decide::{Doubt, Reason, Seen, Verdict, decide};
+use super::decide::{Doubt, Reason, Seen, Verdict, ask_judge, decide};
 use super::names::{differing_names, directory_sum};
 use crate::heal::calls::{HealCall, NameEntry, ObjectInfo, Place, STRANGER, Signature};
 use crate::heal::comparison::Comparison;
@@ -418,9 +418,10 @@ impl Scrub {
         let has_mismatch = local.mismatch().or(remote.mismatch()).is_some();
         Ok(match (local.is_readable, remote.is_readable) {
             (true, true) if !has_failed => None,
-            (true, false) if !has_mismatch => Some(Verdict::Local(Reason::Present)),
-            (false, true) if !has_mismatch => Some(Verdict::Remote(Reason::Present)),
-            _ => Some(Verdict::Undecidable(Doubt::BothDamaged)),
+            (ours, theirs) => {
+                let verdict = ask_judge([ours, theirs], Reason::Present).flatten().filter(|_| !has_mismatch);
+                Some(verdict.unwrap_or(Verdict::Undecidable(Doubt::BothDamaged)))
+            }
         })
     }
 

@@ -128,6 +128,12 @@ pub fn enter_epoch(cx: &mut Cx, config: GroupConfig) -> Option<GroupConfig> {
         cx.meta = meta;
     }
     let last = std::mem::replace(&mut cx.group, config);
+    if last.epoch == 0 && cx.group.in_sync.contains(&cx.brick) {
+        cx.in_sync_at_start = cx.others();
+    }
+    if holds {
+        cx.in_sync_at_start.retain(|brick| cx.group.primary == cx.brick && !cx.group.in_sync.contains(brick));
+    }
     cx.role = match (holds, cx.group.primary == cx.brick) {
         (false, _) => Role::Outsider,
         (true, true) => Role::Primary,

@@ -13,7 +13,7 @@ use super::heal_session::{HealReply, HealSession, Heals};
 use super::journal::merge_join_payload;
 use super::lineage::Lineage;
 use super::missed::{Missed, Unhealed};
-use crate::heal::{ChangeSet, Direction, HealPlan, Healer, Leg, Loss, Step};
+use crate::heal::{ChangeSet, Direction, HealPlan, Healer, Leg, Loss, Restart, Step};
 use crate::replica::protocol::{flight::Op, pipeline::Pipeline};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{BrickId, Cx, GroupConfig, HealInfo, Identity, LocalCopy, PeerMsg};
@@ -87,6 +87,11 @@ impl Joins {
 
     pub fn is_frozen(&self) -> bool {
         self.running.as_ref().is_some_and(Join::is_frozen)
+    }
+
+    /// Whether a heal compares everything, or has failed.
+    pub fn is_slow(&self) -> bool {
+        !self.unhealed.is_empty() || self.running.as_ref().is_some_and(|j| j.leg.is_some())
     }
 
     /// Changes wait for a part of each quarter of a second while rounds do not get shorter.
@@ -184,7 +189,9 @@ impl Joins {
             done: (0, 0),
         });
         if partial {
-            join.begin_partial(cx, &mut pipeline.heals, changes);
+            let restart =
+                cx.in_sync_at_start.contains(&from).then(|| Restart { changed: self.missed.get(&from).and_then(Missed::listed) });
+            join.begin_partial(cx, &mut pipeline.heals, changes, restart);
         } else {
             // A full disk needs the removals before the cursor first, so a failed heal starts over.
             let point = point.filter(|point| point.is_valid(cx, from) && !self.unhealed.contains_key(&from));
@@ -333,14 +340,14 @@ impl Join {
         !matches!(self.stage, Stage::Bulk | Stage::CatchUp)
     }
 
-    fn begin_partial(&mut self, cx: &mut Cx, heals: &mut Heals, mut journals: ChangeSet) {
+    fn begin_partial(&mut self, cx: &mut Cx, heals: &mut Heals, mut journals: ChangeSet, restart: Option<Restart>) {
         let (mut plan, names) = journals.take_with_names();
         plan.nameless = cx.store.orphans().unwrap_or_default();
         // Each brick created its own root directory, so its times differ although no change is recorded.
         plan.items.entry(Gfid::ROOT).or_default();
         let (brick, mark, buckets, objects) = (self.brick, cx.meta.synced_epoch, plan.buckets.len(), plan.items.len());
         tracing::info!(brick, partial = true, mark, buckets, objects, "heal started");
-        self.round = Some(heals.open(brick, self.attempt, Healer::with_names(Direction::Push, plan, names, self.loss)));
+        self.round = Some(heals.open(brick, self.attempt, Healer::of_return(plan, names, self.loss, restart)));
     }
 
     fn begin_full(&mut self, cx: &mut Cx, heals: &mut Heals, mut point: ResumePoint, journals: ChangeSet) {
@@ -415,6 +422,7 @@ impl Join {
         if (progress.lost_some || progress.objects_restored > 0) && !cx.others().is_empty() {
             scrubs.note_loss();
         }
+        healer.damaged().into_iter().for_each(|gfid| scrubs.note_rotten(cx, gfid));
         if let n @ 1.. = progress.objects_restored {
             cx.note_damage(format!("{n} entries were missing from this brick and were restored from brick {brick:016x}"));
         }

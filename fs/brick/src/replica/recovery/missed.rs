@@ -7,7 +7,7 @@ use crate::replica::{Cx, HealInfo};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -40,6 +40,11 @@ pub struct Missed {
 impl Missed {
     pub fn new(left_now: bool) -> Self {
         Self { partly: !left_now, ..Self::default() }
+    }
+
+    /// The objects that have changed since this brick became primary, unless they are too many to list.
+    pub fn listed(&self) -> Option<BTreeSet<Gfid>> {
+        self.bits.is_empty().then(|| self.listed.keys().copied().collect())
     }
 
     pub fn note(&mut self, op: &Op) {

@@ -13,4 +13,5 @@ mod missed;
 pub mod orphans;
 pub mod outsider;
 pub mod recent;
+pub mod restart;
 pub mod takeover;

@@ -144,8 +144,8 @@ fn is_at(log: &[u8], value: u64, end: u64) -> bool {
     end >= 8 && log.get(end - 8..end) == Some(&value.to_be_bytes()[..])
 }
 
-/// Without power cuts. An append that was under way when nobody was left who remembered outcomes (`lost`) may be there twice.
-pub fn assert_appended_once(history: &[Span], register: usize, log: &[u8], lost: &[Time]) {
+/// Without power cuts.
+pub fn assert_appended_once(history: &[Span], register: usize, log: &[u8]) {
     assert!(log.len().is_multiple_of(8), "a torn append: the file has {} bytes", log.len());
     let mut found: BTreeMap<u64, u32> = BTreeMap::new();
     for value in log.chunks(8) {
@@ -154,8 +154,7 @@ pub fn assert_appended_once(history: &[Span], register: usize, log: &[u8], lost:
     for s in history.iter().filter(|s| s.register == register) {
         let Action::Append(value, end) = s.action else { continue };
         let times = found.remove(&value).unwrap_or(0);
-        let doubtful = lost.iter().any(|t| s.start <= *t && s.end.is_none_or(|e| *t <= e));
-        assert!(times <= 1 || doubtful, "{value:x} was appended {times} times");
+        assert!(times <= 1, "{value:x} was appended {times} times");
         assert!(s.end.is_none() || is_at(log, value, end), "{value:x} is not there at {end}, where it was appended");
     }
     assert!(found.is_empty(), "nobody appended {found:x?}");

@@ -271,10 +271,12 @@ impl Client {
         w.note(format!("client {me} op {} {:?} -> {answer:?}", c.op, c.fop));
         // A session's first ops after the table was lost, as at the very start, are in doubt when they are retried.
         let doubtful = (!w.tables_lost.is_empty() || c.op <= 65) && matches!(c.expect, Expect::Err(Errno::ENOENT)) && answer.is_ok();
-        if !doubtful {
+        // Then a retried append fails if its data is in the file, and counts as unanswered.
+        let is_unknown = !w.tables_lost.is_empty() && matches!(c.fop, Fop::Append { .. }) && answer == Err(ReplicaError::Errno(Errno::EIO));
+        if !doubtful && !is_unknown {
             self.check(me, &c, &answer, &payload);
         }
-        if let Some(span) = c.span {
+        if let Some(span) = c.span.filter(|_| !is_unknown) {
             let span = &mut self.history[span];
             span.end = Some(w.now);
             match (&mut span.action, &answer) {

@@ -12,6 +12,7 @@ mod quorum;
 mod recipes;
 mod regrouped;
 mod rejoin;
+mod restarts;
 mod restored;
 mod resumed;
 mod seeds;

@@ -56,7 +56,7 @@ fn run(seed: u64) {
     w.run_until("all bricks in sync", Duration::from_secs(60), |w| w.all_in_sync());
     let (history, log) = end(&mut w);
     assert_linearizable(&history, REGISTERS, &w.tables_lost);
-    assert_appended_once(&history, LOG, &log, &w.tables_lost);
+    assert_appended_once(&history, LOG, &log);
 }
 
 #[test]

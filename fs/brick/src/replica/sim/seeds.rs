@@ -110,7 +110,7 @@ fn run(seed: u64, bricks: u64, faults: Faults) -> (u64, u64) {
         assert_appended_survives(&history, LOG, &log, &w.cuts);
     } else {
         assert_linearizable(&history, REGISTERS, &w.tables_lost);
-        assert_appended_once(&history, LOG, &log, &w.tables_lost);
+        assert_appended_once(&history, LOG, &log);
     }
     (w.trace, w.clients.iter().map(|c| c.done).sum())
 }

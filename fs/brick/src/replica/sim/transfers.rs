@@ -35,7 +35,7 @@ fn the_role_goes_round_under_load_and_no_brick_leaves() {
         let (history, log) = end(&mut w);
         assert_eq!(w.config.epoch, first_epoch + 10, "a brick left and came back");
         assert_linearizable(&history, REGISTERS, &[]);
-        assert_appended_once(&history, LOG, &log, &[]);
+        assert_appended_once(&history, LOG, &log);
     });
 }
 

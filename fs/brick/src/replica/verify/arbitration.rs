@@ -21,8 +21,10 @@ pub enum Outcome {
     Unverified,
     /// No copy is known to have the right content, so reads fail.
     Unreadable,
-    /// Its seal is broken, and a brick that is away may have a good copy. Reads of its names and extended attributes fail too.
+    /// Its attributes contradict its seal, and a brick that is away may have a good copy. Any use of it fails.
     AwaitsCopy,
+    /// The same for a directory's names. Listings and the lookups of missing names fail.
+    AwaitsNames,
 }
 
 struct Action {
@@ -76,7 +78,12 @@ impl Arbitration {
         if let Err(e) = result {
             let (path, brick) = (paths(cx, &[self.gfid]).concat(), changes.unwrap_or(session.peer));
             cx.note_damage(format!("the repair of {path} on brick {brick:016x} failed: {e}"));
-            self.outcome = Some(if brick == cx.brick || changes.is_none() { Outcome::Unreadable } else { Outcome::Settled });
+            // This brick's copy is repaired first, so it is right by the time that another one is saved or changed.
+            self.outcome = Some(match changes {
+                _ if brick == cx.brick => Outcome::Unreadable,
+                Some(_) => Outcome::Settled,
+                None => Outcome::Unverified,
+            });
             self.actions.clear();
             match changes {
                 Some(_) if brick == cx.brick => pipeline.health.step_down(cx.others()),
@@ -123,7 +130,9 @@ impl Arbitration {
             cx.note_damage(format!("{path} is damaged on brick {brick:016x}; using the copy of brick {source:016x}"));
             if let Some((lost, won)) = copy.value().zip(winner.value()).filter(|(lost, won)| lost != won && copy.is(FileKind::File)) {
                 let has_other_data = !lost.reads_like(&won);
-                let is_proven = if has_other_data { copy.has_errors } else { copy.is_damaged() };
+                // The other blocks of a copy with a bad one may be newer than the winner's.
+                let is_newer = copy.evidence.recorded().version > winner.evidence.recorded().version;
+                let is_proven = if has_other_data { copy.has_errors && !is_newer } else { copy.is_damaged() };
                 self.actions.extend((!is_proven).then(|| Action {
                     peer: brick,
                     step: CopyStep::save(gfid, path, has_other_data),
@@ -154,7 +163,7 @@ impl Arbitration {
             return None;
         }
         if self.bricks.len() < cx.group.members.len() && own.evidence.is_broken() {
-            return Some(Outcome::AwaitsCopy);
+            return Some(if own.evidence.has_wrong_attributes() { Outcome::AwaitsCopy } else { Outcome::AwaitsNames });
         }
         // Reads of bad blocks fail by themselves.
         if !are_dirs && (own.evidence.is_unreadable() || !(read_alike || own.has_errors)) {

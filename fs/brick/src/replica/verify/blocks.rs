@@ -5,7 +5,7 @@ use crate::checksums::calls::WINDOW_BLOCKS;
 use crate::checksums::layout::REGION_BLOCKS;
 use crate::heal::blocks::{Reconciled, Reconciler};
 use crate::heal::{Side, Step};
-use crate::replica::paths::note_about;
+use crate::replica::paths::{note_about, paths};
 use crate::replica::protocol::{order::Mode::Exclusive, order::Ticket, pipeline::Pipeline, tasks::Task};
 use crate::replica::recovery::heal_session::{HealReply, HealSession, Heals};
 use crate::replica::{BrickId, ClientRequest, Cx, LocalCopy, PeerMsg};
@@ -197,6 +197,10 @@ impl Job {
                 self.gfid,
                 "differs from another copy, and no block checksum shows which is correct; run `brickraft volume scrub`",
             );
+        }
+        if self.state.is_unconfirmed {
+            let (path, blocks) = (paths(cx, &[self.gfid]).concat(), &self.state.blocks);
+            tracing::warn!(path, ?blocks, "accepted blocks that were being written at a crash; no other copy confirms them");
         }
         self.state = Reconciled::new(self.state.blocks.clone());
     }

@@ -8,6 +8,7 @@ use crate::heal::{HealCall, HealResult, Pass};
 use crate::replica::paths::{note_about, paths};
 use crate::replica::protocol::tasks::Waiter;
 use crate::replica::{Cx, Role};
+use crate::store::seals::NameCheck;
 use crate::store::{Access, BucketSet, NO_GOOD_COPY};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::checksum::BLOCK_BYTES;
@@ -28,6 +29,8 @@ pub struct Integrity {
     patrol: Patrol,
     /// The token of the prefetch for the patrol's next listing.
     prefetch: Option<u64>,
+    /// Objects that the patrol could not verify by their seals, until the primary is told.
+    pub suspects: Vec<Gfid>,
     /// At the primary: the paths of files with blocks that no copy in sync has.
     lost: BTreeMap<Gfid, String>,
     /// The store's last reports of files that it has set aside.
@@ -44,6 +47,7 @@ impl Integrity {
         Self {
             patrol: Patrol::new(seed),
             prefetch: None,
+            suspects: Vec::new(),
             lost: BTreeMap::new(),
             set_aside: Vec::new(),
             earlier_errors: errors,
@@ -92,6 +96,13 @@ impl Integrity {
             };
             last.is_some()
         });
+        for &gfid in &self.patrol.visited {
+            let Some(seals) = cx.store.seals() else { break };
+            // The primary's scrub lists a large directory in parts.
+            if (seals.is_broken(gfid, true) || seals.check_names(gfid) != NameCheck::Passed) && self.suspects.len() < BACKLOG_MAX {
+                self.suspects.push(gfid);
+            }
+        }
         let waits = self.prefetch.is_some_and(|token| cx.tasks.is_prefetching(token));
         if waits && next == Next::At(now) { Next::At(now.after(PREFETCH_PAUSE)) } else { next }
     }

@@ -143,9 +143,10 @@ impl Scrubs {
         }
     }
 
-    /// Schedules the scrub of a file of which a copy does not match its checksum.
+    /// Schedules the scrub of an object of which a copy does not match its checksum, or may not match its seal.
     pub fn note_rotten(&mut self, cx: &mut Cx, gfid: Gfid) {
-        if cx.others().is_empty() {
+        // The scrub of a single copy verifies its seal.
+        if cx.others().is_empty() && cx.format_level < FormatLevel::V5 {
             return note_about(cx, gfid, "does not match its checksum, and no other copy is in sync");
         }
         if self.rotten.len() < ROTTEN_MAX {

@@ -4,8 +4,9 @@ use super::arbitration::Outcome;
 use crate::replica::Cx;
 use crate::replica::paths::paths;
 use crate::store::NO_GOOD_COPY;
+use crate::touches::named_objects;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
+use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -59,22 +60,43 @@ impl Undecided {
         !self.contains(gfid) && !self.intact.contains_key(&gfid)
     }
 
-    /// Whether an operation would use content that may be wrong. Such an object can still be renamed and removed.
+    fn awaits_copy(&self, gfid: Gfid) -> bool {
+        self.objects.get(&gfid) == Some(&Outcome::AwaitsCopy)
+    }
+
+    fn awaits_names(&self, dir: Gfid) -> bool {
+        matches!(self.objects.get(&dir), Some(Outcome::AwaitsCopy | Outcome::AwaitsNames))
+    }
+
+    /// Whether an operation would use something that may be wrong. An unreadable object can still be renamed and removed.
     pub fn forbids(&self, fop: &Fop) -> bool {
-        match fop {
+        match *fop {
+            _ if self.objects.is_empty() => false,
+            Fop::Release { .. } | Fop::Fsync { .. } => false,
+            _ if named_objects(fop).any(|gfid| self.awaits_copy(gfid)) => true,
             Fop::Open { gfid, .. }
             | Fop::Read { gfid, .. }
             | Fop::ReadLink { gfid }
             | Fop::Write { gfid, .. }
             | Fop::Append { gfid }
-            | Fop::Inspect { gfid, .. } => matches!(self.objects.get(gfid), Some(Outcome::Unreadable | Outcome::AwaitsCopy)),
-            // The kernel asks for a directory's ACL before each lookup in it.
-            Fop::GetXattr { name, .. } if name.starts_with(b"system.") => false,
-            Fop::ReadDir { gfid, .. } | Fop::GetXattr { gfid, .. } | Fop::ListXattr { gfid } => {
-                self.objects.get(gfid) == Some(&Outcome::AwaitsCopy)
-            }
+            | Fop::Inspect { gfid, .. } => matches!(self.objects.get(&gfid), Some(Outcome::Unreadable | Outcome::AwaitsNames)),
+            Fop::ReadDir { gfid, .. } => self.awaits_names(gfid),
             _ => false,
         }
+    }
+
+    /// Takes the attributes that may be wrong out of a query's answer. Returns false if all of the answer may be wrong.
+    pub fn censor(&self, fop: &Fop, result: &mut FopResult) -> bool {
+        match (fop, result) {
+            _ if self.objects.is_empty() => {}
+            (Fop::Lookup { parent, .. }, Err(Errno::ENOENT)) => return !self.awaits_names(*parent),
+            (Fop::Lookup { .. }, Ok(found)) => return !found.object().is_some_and(|gfid| self.awaits_copy(gfid)),
+            (_, Ok(Reply::Entries { entries, .. })) => {
+                entries.iter_mut().filter(|entry| self.awaits_copy(entry.gfid)).for_each(|entry| entry.attr = None)
+            }
+            _ => {}
+        }
+        true
     }
 
     pub fn reports(&self) -> impl Iterator<Item = String> {

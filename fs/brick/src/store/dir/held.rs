@@ -4,6 +4,7 @@ use super::sys::{self, At, Res};
 use crate::heal::CALL_BYTES_MAX;
 use crate::store::check;
 use crate::store::seals::{HELD, Retention};
+use brickraft_vocabulary::acl::XATTR_DEFAULT;
 use brickraft_vocabulary::fop::{Errno, Gfid, if_any};
 use brickraft_vocabulary::lru::Lru;
 use brickraft_vocabulary::stripe::XATTR_LAYOUT;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 const TEMPORARY: &str = "held/temporary";
 const PERMANENT: &str = "held/permanent";
 const XATTR_PATH: &[u8] = b"trusted.brickraft.path";
+const XATTR_HELD_DEFAULT: &[u8] = b"trusted.posix_acl_default";
 /// The limits of the temporary objects: their age, their number, and their share of the disk.
 const AGE_SECONDS_MAX: i64 = 7 * 86_400;
 const OBJECTS_MAX: usize = 16_384;
@@ -191,14 +193,16 @@ impl Held {
                 sys::truncate(&sys::create_file(&self.private, &tmp, 0o600)?, range.end.min(attr.size))?;
             }
             let copy = sys::open_file(&self.private, &tmp)?;
-            if let Some(start) = sys::except(Errno::ENXIO, sys::seek(file, range.start, false))?.filter(|start| *start < range.end) {
+            let start = (!range.is_empty()).then(|| sys::except(Errno::ENXIO, sys::seek(file, range.start, false))).transpose()?.flatten();
+            if let Some(start) = start.filter(|start| *start < range.end) {
                 copy.write_all_at(&sys::read_up_to(file, start, CALL_BYTES_MAX)?, start)?;
                 return Ok(Some(start + CALL_BYTES_MAX as u64));
             }
             let (from, to) = (At::Fd(file), At::Fd(&copy));
             to.chown(Some(attr.uid), Some(attr.gid)).and_then(|()| to.chmod(attr.mode))?;
             for name in from.list_xattr()?.iter().filter(|name| !check::is_private_xattr(name)) {
-                to.set_xattr(name, &from.get_xattr(name)?, 0)?;
+                // A directory's attributes are held as a file, which cannot have a default ACL.
+                to.set_xattr(if name == XATTR_DEFAULT { XATTR_HELD_DEFAULT } else { name }, &from.get_xattr(name)?, 0)?;
             }
             to.set_times(Some(attr.atime), Some(attr.mtime))?;
             self.add(gfid, &tmp, label)?;

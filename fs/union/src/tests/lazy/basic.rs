@@ -408,6 +408,10 @@ fn a_small_copy_that_was_moved_in_its_branch_shows_no_zeros() {
     union.close();
     fs::create_dir(d.upper.join("plain")).unwrap();
     fs::rename(d.upper.join("d/f"), d.upper.join("plain/f")).unwrap();
-    let union = d.union();
-    assert_eq!(content(&union, walk(&union, "plain/f").unwrap()).unwrap(), text(100));
+    for cpup in [Some(1), None] {
+        let union = d.union();
+        union.lazy.set_cpup(cpup);
+        assert_eq!(content(&union, walk(&union, "plain/f").unwrap()).unwrap(), text(100));
+        union.close();
+    }
 }

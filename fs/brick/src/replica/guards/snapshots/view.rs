@@ -6,6 +6,7 @@ use crate::replica::guards::migration::changes_gate;
 use crate::replica::guards::projects::boundary::covers;
 use crate::replica::protocol::{primary::Primary, sessions::Known};
 use crate::replica::{Cx, changes};
+use crate::store::seals::NameCheck;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid};
 use brickraft_vocabulary::gate::Gate;
 use brickraft_vocabulary::level::FormatLevel;
@@ -41,6 +42,12 @@ impl SnapshotView<'_> {
     #[must_use]
     pub fn may_have_lost(&self, lookup: &Fop) -> bool {
         self.cx.group.in_sync.len() > 1 && !self.primary.confirmer.hints.never_existed(lookup)
+    }
+
+    /// Whether a lookup's directory has a seal, but too many names for it to confirm a failed lookup.
+    pub fn is_too_large_to_verify(&mut self, lookup: &Fop) -> bool {
+        let (Fop::Lookup { parent, .. }, Some(seals)) = (lookup, self.cx.store.seals()) else { return false };
+        seals.check_names(*parent) == NameCheck::TooMany
     }
 
     /// The group's epoch.

@@ -1,5 +1,6 @@
 //! The primary's role. It connects the parts that exist only while this brick is the primary; [`requests`] is the path of a request.
 
+mod appends;
 mod requests;
 mod seals;
 mod transfer;
@@ -10,6 +11,7 @@ use crate::heal::{HealPlan, Step};
 use crate::replica::guards::{Event, Guards, migration::Migration};
 use crate::replica::recovery::join::{JoinRequest, Joins};
 use crate::replica::recovery::recent::{Ranges, Recent};
+use crate::replica::recovery::restart::RestartWait;
 use crate::replica::recovery::{checkpoint::Checkpoints, heal_session::HealReply, lineage::Lineage, takeover::TakeOver};
 use crate::replica::verify::blocks::{BlockRepairs, SUSPECTS_ID};
 use crate::replica::verify::confirm::{Confirmer, Resume};
@@ -36,6 +38,8 @@ pub struct Primary {
     blocks: BlockRepairs,
     /// Clients wait until it has ended.
     takeover: Option<TakeOver>,
+    restart: RestartWait,
+    appends: appends::RetriedAppends,
     transfer: Option<Transfer>,
     /// Changes that wait for the end of a freeze, and all requests during a takeover.
     backlog: VecDeque<ClientRequest>,
@@ -56,6 +60,7 @@ impl Primary {
             pipeline: Pipeline::new(cx.group.epoch),
             checkpoints: Checkpoints::new(cx.now),
             takeover: Some(TakeOver::new(cx, Ranges::of(recent.values()))),
+            restart: RestartWait::new(cx, last),
             grace_until: Some(grace_until),
             ..Self::default()
         };
@@ -166,8 +171,9 @@ impl Primary {
             self.confirmer.hints = Default::default();
         }
         self.transfer.take_if(|transfer| is_drained && !transfer.prepare(cx, &self.pipeline, self.repairs.jobs_left()));
+        self.restart.update(cx, &self.joins);
         if self.is_serving() && !self.holds_changes(cx.now) {
-            moved |= self.admit_backlog(cx);
+            moved |= !self.restart.is_waiting() && self.admit_backlog(cx);
             moved |= self.guards.locks.advance(cx, &mut self.pipeline);
         }
         moved

@@ -43,7 +43,8 @@ impl Primary {
         if self.is_serving() && self.pipeline.deduplicate(cx, &r) {
             return;
         }
-        if self.is_serving() && self.incarnation_after_transfer().is_none() && !(self.holds_changes(cx.now) && is_change(&r.fop)) {
+        let is_held = self.restart.holds(&r.fop) || (self.holds_changes(cx.now) && is_change(&r.fop));
+        if self.is_serving() && self.incarnation_after_transfer().is_none() && !is_held {
             self.admit(cx, r, false);
         } else if self.backlog.len() < BACKLOG_MAX {
             self.backlog.push_back(r);
@@ -146,6 +147,10 @@ impl Primary {
         let broken = broken_objects(cx, &r.fop, &behind);
         if self.repairs_first(cx, &r, broken) {
             return cx.order.done(ticket);
+        }
+        if self.appends.may_repeat(cx, &r) {
+            cx.order.done(ticket);
+            return self.answer_unapplied(cx, &r, Err(Errno::EIO));
         }
         let admission = self.guards.admit(cx, &mut self.pipeline, &mut r, &behind);
         self.launch_prepared(cx, local);
@@ -362,9 +367,15 @@ impl Primary {
         }
         cx.take_broken_seals();
         let mut result = objects(cx, &r).unwrap_or_else(|| access::query(cx, &r.fop));
-        let broken = broken_entries(cx, &r.fop);
+        // A second brick confirms a missing name. Without one the seal has to, while a better copy may return.
+        let verifies_absence = cx.group.in_sync.len() == 1 && cx.group.members.len() > 1 && !self.confirmer.hints.never_existed(&r.fop);
+        let broken = broken_entries(cx, &r.fop, verifies_absence && result == Err(Errno::ENOENT));
         if self.repairs_first(cx, &r, broken) {
             return cx.order.done(ticket);
+        }
+        if !self.repairs.undecided.censor(&r.fop, &mut result) {
+            cx.order.done(ticket);
+            return cx.refuse(&r, ReplicaError::Errno(Errno::EIO));
         }
         if let Ok(Reply::Objects(objects)) = &mut result {
             objects.iter_mut().for_each(|(gfid, _, open)| *open = cx.sessions.is_open(*gfid));

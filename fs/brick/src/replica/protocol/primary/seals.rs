@@ -1,9 +1,12 @@
 //! Keeps requests from using objects that contradict their seals. Such a request runs again after the repair.
 
 use super::Primary;
+use crate::replica::guards::snapshots::names_hidden;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
+use crate::store::seals::NameCheck;
 use crate::touches::named_objects;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid};
+use brickraft_vocabulary::snapshot::record;
 
 /// The objects of a request that are damaged. `behind`: those whose names it removes or moves.
 pub(super) fn broken_objects(cx: &mut Cx, fop: &Fop, behind: &[Attr]) -> Vec<Gfid> {
@@ -16,18 +19,20 @@ pub(super) fn broken_objects(cx: &mut Cx, fop: &Fop, behind: &[Attr]) -> Vec<Gfi
         objects.chain(dirs).filter(|&(gfid, is_thorough)| cx.has_broken_seal(gfid, is_thorough)).map(|(gfid, _)| gfid).collect();
     // Readers of snapshots open the directories of versions, where a lost name would look like an unchanged object.
     if let (Fop::Open { gfid, .. }, Some(seals)) = (fop, cx.store.seals()) {
-        broken.extend(seals.has_wrong_names(*gfid).then_some(*gfid));
+        broken.extend((seals.check_names(*gfid) == NameCheck::Wrong).then_some(*gfid));
     }
     broken
 }
 
 /// Those that a lookup or a listing has just come across. Their directory follows, since an entry may have the wrong gfid.
-pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop) -> Vec<Gfid> {
+/// `is_absent`: a lookup has found nothing, so the directory's names are verified too.
+pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop, is_absent: bool) -> Vec<Gfid> {
     let mut broken = cx.take_broken_seals();
     let (Fop::Lookup { parent: dir, .. } | Fop::ReadDir { gfid: dir, .. }) = *fop else { return Vec::new() };
     let count = broken.len();
     broken.retain(|gfid| *gfid == dir || cx.has_broken_seal(*gfid, false));
-    broken.extend((broken.len() < count).then_some(dir));
+    let has_lost_name = is_absent && cx.store.seals().is_some_and(|seals| seals.check_names(dir) == NameCheck::Wrong);
+    broken.extend((broken.len() < count || has_lost_name).then_some(dir));
     broken
 }
 
@@ -38,13 +43,15 @@ impl Primary {
             return None;
         }
         cx.take_broken_seals();
-        let result = cx.store.query(fop);
-        let mut broken = [broken_entries(cx, fop), broken_objects(cx, fop, &[])].concat();
+        let mut result = cx.store.query(fop);
+        let is_absent = result == Err(Errno::ENOENT) && names_hidden(fop) && !self.confirmer.hints.never_existed(fop);
+        let mut broken = [broken_entries(cx, fop, is_absent), broken_objects(cx, fop, &[])].concat();
         broken.retain(|gfid| self.repairs.undecided.is_worth_repairing(*gfid));
         if !broken.is_empty() && self.repairs.has_room() {
             self.repairs.queue_suspects(cx, &broken, false, None);
         }
-        broken.is_empty().then_some(result)
+        let is_known = !self.repairs.undecided.forbids(fop) && self.repairs.undecided.censor(fop, &mut result);
+        broken.is_empty().then_some(if is_known { result } else { Err(record::DAMAGED) })
     }
 
     /// Returns whether it has taken charge of the request.

@@ -7,7 +7,7 @@
 use crate::heal::HealPlan;
 use crate::store::dir::namespace::index::{bucket_path, leaf_path};
 use crate::store::dir::sys::{self, Res};
-use brickraft_vocabulary::fop::{FileKind, if_any};
+use brickraft_vocabulary::fop::{Errno, FileKind, if_any};
 use rustix::fs::{Advice, Mode, OFlags};
 use std::fs::File;
 
@@ -33,7 +33,11 @@ pub fn drop_files_in(dir: &File) -> Res<()> {
 }
 
 fn drop_file(dir: &File, path: &[u8]) -> Res<()> {
-    if sys::stat_opt(dir, path)?.is_some_and(|stat| sys::kind(&stat) == FileKind::File && stat.st_size > 0) {
+    // An inode that cannot be read has no pages, and must not keep the brick from starting.
+    if sys::except(Errno::EIO, sys::stat_opt(dir, path))?
+        .flatten()
+        .is_some_and(|stat| sys::kind(&stat) == FileKind::File && stat.st_size > 0)
+    {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         rustix::fs::fadvise(rustix::fs::openat(dir, path, flags, Mode::empty())?, 0, None, Advice::DontNeed)?;
     }

@@ -178,7 +178,9 @@ impl Search {
         if !self.changed.items.contains_key(&gfid) && self.changed.buckets.binary_search(&gfid.bucket()).is_err() {
             return Ok(());
         }
-        let name = match index.indexed_leaf(gfid)? {
+        // An object that cannot be read is left to the repair.
+        let Some(found) = sys::except(Errno::EIO, index.indexed_leaf(gfid))? else { return Ok(()) };
+        let name = match found {
             Some(stat) if stat.st_nlink == 1 && !sys::is_dir(&stat) => gfid.to_string().into_bytes(),
             None if index.places(gfid).is_ok() && index.place(gfid).and_then(|_| index.dir(gfid)).err() == Some(Errno::ENOENT) => {
                 remove_unfinished_dir(index, gfid);

@@ -2,7 +2,7 @@
 
 use super::record::Record;
 use crate::store::dir::sys::At;
-use crate::store::seals::Seal;
+use crate::store::seals::{NameCheck, Seal};
 use brickraft_vocabulary::fop::{Gfid, TimeSpec};
 use brickraft_vocabulary::lru::Lru;
 use std::fs::File;
@@ -13,20 +13,20 @@ const BROKEN_MAX: usize = 32;
 /// Listings that are verified at one time.
 const LISTINGS_MAX: usize = 256;
 
-const VERIFIED_MAX: usize = 1 << 14;
+const CHECKED_MAX: usize = 1 << 14;
 
 pub struct Findings {
     /// The mutex only keeps the store `Sync`.
     broken: Mutex<Vec<Gfid>>,
     /// By directory and cookie: the seal at the start of a listing, and the sum of its names so far.
     listings: Lru<(Gfid, u64), (Seal, u64)>,
-    /// Directories whose names were verified, each with the ctime that it had.
-    pub verified: Lru<Gfid, TimeSpec>,
+    /// Directories whose names were checked, each with its ctime and its recorded sum.
+    pub checked: Lru<Gfid, (TimeSpec, u64, NameCheck)>,
 }
 
 impl Findings {
     pub fn new() -> Self {
-        Self { broken: Mutex::default(), listings: Lru::new(LISTINGS_MAX), verified: Lru::new(VERIFIED_MAX) }
+        Self { broken: Mutex::default(), listings: Lru::new(LISTINGS_MAX), checked: Lru::new(CHECKED_MAX) }
     }
 
     pub fn note(&self, gfid: Gfid) {

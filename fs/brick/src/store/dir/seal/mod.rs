@@ -13,7 +13,7 @@ use super::namespace::{far, remove, repair};
 use super::sys::{self, At, Res};
 use crate::heal::STRANGER;
 use crate::store::BrickStore;
-use crate::store::seals::{Evidence, Seal, SealCall, SealReturn, SealStore, Stamp, name_hash};
+use crate::store::seals::{Evidence, NameCheck, Seal, SealCall, SealReturn, SealStore, Stamp, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use record::Record;
 use rustix::fs::{Advice, fadvise};
@@ -104,15 +104,28 @@ impl SealStore for DirStore {
         }
     }
 
-    fn has_wrong_names(&mut self, gfid: Gfid) -> bool {
+    fn check_names(&mut self, gfid: Gfid) -> NameCheck {
         let index = &mut self.index;
-        let Some(Ok(stat)) = index.cached_dir(gfid).or_else(|| index.hint(gfid)).map(|dir| sys::stat_fd(&dir)) else { return false };
+        let Some(dir) = index.cached_dir(gfid).or_else(|| index.hint(gfid)).filter(|_| index.sealer.is_on) else {
+            return NameCheck::Passed;
+        };
+        let (Ok(stat), Ok(Some(Record { seal: Some(Seal { names: Some(sum), .. }), .. }))) =
+            (sys::stat_fd(&dir), Record::read(At::Fd(&dir)))
+        else {
+            return NameCheck::Passed;
+        };
         let ctime = sys::attr(gfid, &stat).ctime;
-        let is_wrong = index.findings.verified.get(gfid) != Some(ctime) && inspect(index, gfid, true).is_ok_and(|found| found.is_broken());
-        if !is_wrong {
-            index.findings.verified.put(gfid, ctime);
-        }
-        is_wrong
+        // A new sum shows a change of our own.
+        let check = match index.findings.checked.get(gfid).filter(|(time, known, _)| *time == ctime || *known != sum) {
+            Some((.., check)) => check,
+            None => match inspect(index, gfid, true) {
+                Ok(found) if found.imbalance().is_some_and(|sum| sum != 0) => return NameCheck::Wrong,
+                Ok(Evidence { names: None, .. }) => NameCheck::TooMany,
+                _ => NameCheck::Passed,
+            },
+        };
+        index.findings.checked.put(gfid, (ctime, sum, check));
+        check
     }
 
     fn take_broken(&mut self) -> Vec<Gfid> {
@@ -125,7 +138,7 @@ impl SealStore for DirStore {
             SealCall::Reseal { gfid, expected, seal } => reseal(&mut self.index, gfid, expected, seal)?,
             SealCall::Retain { ref gfids, retention } => gfids.iter().for_each(|gfid| self.index.held.announce(*gfid, retention)),
             SealCall::Save { gfid, ref path, retention, offset, end } => {
-                let file = self.index.file(gfid)?;
+                let file = if let (Obj::Dir(dir), _) = self.index.find(gfid)? { dir } else { self.index.file(gfid)? };
                 let next = self.index.held.save((gfid, &file), (path.as_bytes(), retention), offset..end)?;
                 return Ok(next.map_or(SealReturn::Done, SealReturn::Next));
             }
