@@ -3,13 +3,9 @@
 use crate::Context_;
 use anyhow::{Context, Result, ensure};
 use brickraft_fs::store::{HeldObject, PlainBrick};
-use rustix::fs::{XattrFlags, fgetxattr, flistxattr, fsetxattr};
+use brickraft_management::export::copy_object;
 use std::fs::{self, File};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown, lchown, symlink};
 use std::path::{Path, PathBuf};
-
-/// Linux's limit for a list of extended attributes, and for a value.
-const XATTR_BYTES_MAX: usize = 1 << 16;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Held {
@@ -49,26 +45,14 @@ impl Held {
 }
 
 fn restore(object: &HeldObject, to: &Path) -> Result<()> {
-    let meta = object.location.symlink_metadata()?;
     ensure!(!object.is_striped, "it is only the start of a striped file; restoring those is not supported yet");
     let is_in_brick = std::path::absolute(to)?.ancestors().any(|dir| PlainBrick::look(dir).is_ok());
     ensure!(!is_in_brick, "that is a brick's directory; name a path in a mount of the volume");
-    if meta.is_symlink() {
-        symlink(fs::read_link(&object.location)?, to)?;
-        return Ok(lchown(to, Some(meta.uid()), Some(meta.gid()))?);
+    copy_object(&object.location, to)?;
+    if object.location.symlink_metadata()?.is_file() {
+        File::open(to)?.sync_all()?;
+        let is_damaged = PlainBrick::contradicts_attributes(&File::open(&object.location)?)?;
+        ensure!(!is_damaged, "the copy is complete, but the held file does not match its checksums, so some of its bytes are wrong");
     }
-    ensure!(meta.is_file(), "it has no content; create it again with mknod");
-    let (from, copy) = (File::open(&object.location)?, File::options().write(true).create_new(true).mode(0o600).open(to)?);
-    std::io::copy(&mut &from, &mut &copy)?;
-    fchown(&copy, Some(meta.uid()), Some(meta.gid()))?;
-    copy.set_permissions(meta.permissions())?;
-    let (mut names, mut value) = (vec![0; XATTR_BYTES_MAX], vec![0; XATTR_BYTES_MAX]);
-    let listed = flistxattr(&from, &mut names[..])?;
-    let is_internal = |name: &[u8]| name.starts_with(b"trusted.brickraft") || name.starts_with(b"trusted.SGI_ACL_");
-    for name in names[..listed].split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_internal(name)) {
-        let len = fgetxattr(&from, name, &mut value[..])?;
-        fsetxattr(&copy, name, &value[..len], XattrFlags::empty())?;
-    }
-    copy.set_modified(meta.modified()?)?;
-    Ok(copy.sync_all()?)
+    Ok(())
 }

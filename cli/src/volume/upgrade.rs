@@ -32,5 +32,9 @@ pub(super) fn run(c: &Context_, Upgrade { name, force, format_level, dry_run }: 
         };
         format!("volume upgrade: {name}: success: {outcome}{}", note(answer))
     });
+    let has_seals = |level: &str| answer[level].as_u64() >= Some(FormatLevel::V5.number().into());
+    if !dry_run && has_seals("to") && !has_seals("from") {
+        eprintln!("Run `brickraft volume scrub {name}` now. It seals the existing files, which protects their names and attributes.");
+    }
     Ok(())
 }

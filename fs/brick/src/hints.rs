@@ -67,6 +67,11 @@ impl HintCache {
         self.new_dirs.extend(new_dir);
     }
 
+    /// Whether this primary has created the directory.
+    pub fn is_new(&self, dir: Gfid) -> bool {
+        self.new_dirs.contains(&dir)
+    }
+
     /// Whether `query` looks up a name that certainly never existed.
     pub fn never_existed(&self, query: &Fop) -> bool {
         let Fop::Lookup { parent, name } = query else { return false };

@@ -82,7 +82,8 @@ impl Copier {
     }
 
     /// Size, data and disk space of a file. Whether anything was changed.
-    async fn copy_content(&self, source: &Attr, target_size: u64, ranges: &[(u64, u64)]) -> Result<bool, Errno> {
+    #[doc(hidden)]
+    pub async fn copy_content(&self, source: &Attr, target_size: u64, ranges: &[(u64, u64)]) -> Result<bool, Errno> {
         let (gfid, size) = (source.gfid, source.size);
         if size != target_size {
             self.tell(HealCall::Truncate { gfid, size }).await?;

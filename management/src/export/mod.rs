@@ -8,6 +8,8 @@ mod lost;
 mod share;
 mod stripes;
 
+#[doc(hidden)]
+pub use copy::copy_object;
 pub(crate) use share::Share;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};

@@ -4,11 +4,12 @@ use super::calls::{CHUNK_BYTES, HealCall, ObjectInfo};
 use super::cx::{Cx, lock};
 use super::healer::{Direction, HealItem, HealPlan};
 use super::judge::{Candidate, Integrity, Standing, Verdict};
+use super::proof::pass_on_damage;
 use super::seals::{self, inspect, inspect_fully};
 use super::task::{Task, Work};
 use super::wire::{self, Side, Wire};
 use crate::checksums::calls::{BlockCall, Report};
-use crate::store::seals::{Evidence, Retention, SealCall};
+use crate::store::seals::{Digests, Evidence, Retention, SealCall};
 use brickraft_copy::content::{ContentSum, UNREADABLE};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use bytes::Bytes;
@@ -42,6 +43,8 @@ pub(crate) struct Observation {
     pub has_errors: bool,
     content: u128,
     matches_signature: bool,
+    /// A file's size is not the recorded one, which a crash may explain.
+    has_other_size: bool,
 }
 
 impl Observation {
@@ -69,6 +72,7 @@ impl Observation {
     pub fn candidate<V>(&self, value: Option<V>) -> Candidate<V> {
         let integrity = match seals::integrity(&self.evidence) {
             _ if self.has_errors => Integrity::Damaged,
+            Integrity::Unverified | Integrity::Verified if self.has_other_size => Integrity::Doubtful,
             Integrity::Unverified if self.matches_signature => Integrity::Verified,
             integrity => integrity,
         };
@@ -94,6 +98,7 @@ impl Observation {
         let report = cx.ask(BlockCall::Check(0..0).encode(gfid)).await.ok().and_then(|answer| Report::decode(&answer));
         self.has_errors = report.is_some_and(|report| report.wrong_size.is_some());
         let (size, mut sum, mut next) = (self.info.as_ref().map_or(0, |info| info.attr.size), ContentSum::default(), Some(0));
+        self.has_other_size = seals::recorded_size(cx, cx.source, gfid).await?.is_some_and(|recorded| recorded != size);
         while let Some(offset) = next {
             let (chunks, more) = wire::sums(cx.ask(HealCall::Sums { gfid, offset, end: size }).await?)?;
             self.has_errors |= chunks.iter().any(|(_, sum)| *sum == UNREADABLE);
@@ -181,6 +186,14 @@ impl CopyStep {
     /// Seals the other brick's copy as it is.
     pub fn accept(gfid: Gfid) -> Self {
         Self::new(Direction::Push, async move |cx: Cx| seal_as_it_is(&cx, cx.target, gfid, 0).await)
+    }
+
+    /// Breaks the seal of the other brick's copy, so that it cannot be read.
+    pub fn mark_unreadable(gfid: Gfid) -> Self {
+        Self::new(Direction::Push, async move |cx: Cx| {
+            let digests = inspect(&cx, cx.target, gfid, false).await?.digests;
+            pass_on_damage(&cx, gfid, Digests { identity: 0, ..digests }).await
+        })
     }
 
     pub const fn finished(&self) -> Option<Result<(), Errno>> {

@@ -47,6 +47,10 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Opti
     let is_current = unmet.is_some() && cx.is_current_at_target(gfid);
     let standing = if has_lost_write || is_current { Standing::Current } else { Standing::Stale };
     let Some(verdict) = judge(&[candidate(&ours, Standing::Source), candidate(&theirs, standing)]) else {
+        if ours.is_unreadable() && theirs.is_unreadable() {
+            // Neither is known to be right, so both stay.
+            return Ok(Proof { permit: None, unmet: None });
+        }
         // Otherwise the source may have lost a change that the target never got.
         let is_seal_behind = unmet.is_some_and(|recorded| recorded.rights == 0) || version > ours.recorded().version;
         let is_only_the_seal = theirs.is_verified() && theirs.digests == ours.digests && is_seal_behind;
@@ -56,7 +60,9 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Opti
     match verdict.winner() {
         0 => {}
         // The repair between copies in sync locks the object, and can also replace what never changes.
-        _ if is_current || (source.target != target.target && theirs.is_verified()) => return Ok(Proof { permit: None, unmet: None }),
+        _ if is_current || (ours.digests.identity != theirs.digests.identity && theirs.is_verified()) => {
+            return Ok(Proof { permit: None, unmet: None });
+        }
         _ if cx.loss == Loss::Refuse => return Err(refuse(cx)),
         _ => {
             let (copier, mut right) = (cx.reverse_copier(verdict.into()), target.clone());
@@ -84,6 +90,43 @@ async fn keep_attributes(cx: &Cx, target: &Attr, same: Option<Permit>) -> Result
     }
     let path = format!("<gfid:{}> (attributes only)", target.gfid);
     Ok(Some(seals::save(cx, cx.target, target.gfid, &path, Retention::Permanent, 0).await?.into()))
+}
+
+/// After a crash a file may have another size than it has recorded, and so may a damaged one. A current copy with that size is right
+/// in both cases.
+pub(super) async fn verify_size(cx: &Cx, source: &mut ObjectInfo, target: &ObjectInfo) -> Result<(), Errno> {
+    let (gfid, sizes) = (source.attr.gfid, [source.attr.size, target.attr.size]);
+    if sizes[0] == sizes[1] || target.attr.kind != FileKind::File || !cx.is_current_at_target(gfid) {
+        return Ok(());
+    }
+    let copies = [
+        Candidate {
+            recorded: seals::recorded_size(cx, cx.source, gfid).await?,
+            ..Candidate::new(Some(sizes[0]), Integrity::Damaged, Standing::Source)
+        },
+        Candidate::new(Some(sizes[1]), Integrity::Unverified, Standing::Stale),
+    ];
+    if let Some(verdict) = judge(&copies) {
+        cx.reverse_copier(verdict.into()).copy_content(&target.attr, sizes[0], &[(sizes[0].min(sizes[1]), u64::MAX)]).await?;
+        cx.ask(HealCall::SetAttr { gfid, attr: (&source.attr).into() }).await?;
+        *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
+    }
+    Ok(())
+}
+
+/// Forgives the objects that only the source's disk cannot read, if the target's copies are current. The brick that has them must join.
+pub(super) async fn excuse_unreadable(cx: &Cx) {
+    let is_readable = async |side, gfid| match cx.stat(side, gfid).await {
+        Ok(Some(object)) if object.attr.kind == FileKind::Dir => seals::sum_of_names(cx, side, gfid).await.is_ok(),
+        found => found.is_ok(),
+    };
+    let failed: Vec<_> = lock(cx.refused()).iter().filter(|(_, error)| **error == Errno::EIO).map(|(gfid, _)| *gfid).collect();
+    for gfid in failed.into_iter().filter(|gfid| cx.is_current_at_target(*gfid)) {
+        if !is_readable(cx.source, gfid).await && is_readable(cx.target, gfid).await {
+            lock(cx.refused()).remove(&gfid);
+            cx.note_damaged(gfid);
+        }
+    }
 }
 
 /// Holds a returning brick's file for a while if no journal says what has changed in it, and it may be newer than the source's.
@@ -128,6 +171,12 @@ async fn explain_imbalance(cx: &Cx, dir: Gfid, found: &Evidence, missing: &[&Nam
     let hashes: Vec<_> = missing.iter().chain(added).map(|entry| name_hash(&entry.name, entry.gfid)).collect();
     let sum = found.imbalance().unwrap_or_default();
     let Some(wrong) = subset_with_sum(&hashes[..missing.len()], sum).or_else(|| subset_with_sum(&hashes, sum)) else {
+        // A name of a file that has others would go without a trace.
+        for &entry in missing.iter().filter(|entry| !entry.is_dir && added.iter().all(|new| new.gfid != entry.gfid)) {
+            if cx.stat(cx.source, entry.gfid).await?.is_some() {
+                cx.state().missed_by_seal.insert((dir, entry.clone()));
+            }
+        }
         return Ok(Retention::Permanent);
     };
     let (lost, extra) = wrong.split_at(wrong.partition_point(|index| *index < missing.len()));
@@ -163,8 +212,20 @@ pub(super) async fn remove_unknown_names(cx: &Cx) -> Result<(), Errno> {
     Ok(())
 }
 
+/// Whether the source's names, as they were `found`, contradict their seal while the target's are current. Those then stay as they are.
+pub(super) async fn is_left_to_repair(cx: &Cx, dir: Gfid, found: &Evidence) -> Result<bool, Errno> {
+    let is_damaged = found.imbalance().is_some_and(|sum| sum != 0) || found.has_wrong_attributes();
+    let is_left = is_damaged && cx.is_current_at_target(dir) && {
+        let theirs = inspect(cx, cx.target, dir, true).await?;
+        theirs.seal.is_some() && !theirs.is_broken()
+    };
+    is_left.then(|| cx.note_damaged(dir));
+    Ok(is_left)
+}
+
 /// Decides about the target's `names` that the source's directory lacks. Those that its seal misses are noted as lost, and the objects
-/// of the others are held unless the seal is whole. Returns false if they have to wait for a comparison of the whole directory.
+/// of the others are held unless the seal is whole. Returns false if they have to wait for a comparison of the whole directory,
+/// or for the repair between copies in sync.
 /// `added` are the source's names that the target lacks, if the directory was listed.
 pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>, added: Option<Vec<&NameEntry>>) -> Result<bool, Errno> {
     let (is_listed, mut added) = (added.is_some(), added.unwrap_or_default());
@@ -180,6 +241,9 @@ pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>,
         None => inspect(cx, cx.source, dir, true).await?,
     };
     let integrity = found.imbalance().map_or(Integrity::Unverified, |sum| if sum == 0 { Integrity::Verified } else { Integrity::Damaged });
+    if is_left_to_repair(cx, dir, &found).await? {
+        return Ok(false);
+    }
     let retention = match judge(&[Candidate::new(found.names, integrity, Standing::Source)]) {
         _ if cx.is_repair => Err(Retention::Permanent),
         Some(verdict) if integrity == Integrity::Verified => Ok(verdict.into()),

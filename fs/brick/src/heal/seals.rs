@@ -43,6 +43,11 @@ pub(super) async fn inspect(cx: &Cx, side: Side, gfid: Gfid, lists: bool) -> Res
     }
 }
 
+/// See [`SealCall::RecordedSize`].
+pub(super) async fn recorded_size(cx: &Cx, side: Side, gfid: Gfid) -> Result<Option<u64>, Errno> {
+    Ok(if let Some(SealReturn::Size(size)) = call(cx, side, SealCall::RecordedSize { gfid }).await? { size } else { None })
+}
+
 pub(super) async fn sum_of_names(cx: &Cx, side: Side, dir: Gfid) -> Result<u64, Errno> {
     let (mut sum, mut cookie, mut last) = (0, 0, super::tree::Names::new());
     loop {

@@ -4,13 +4,15 @@
 //! come up in, a move never goes into what it moves; what is in the way goes to limbo and is looked at again at the end.
 //! Moves happen one at a time.
 
-use super::calls::{BATCH_CALLS_MAX, ENTRIES_MAX, HealCall, HealReturn, NameEntry, Place, STRANGER};
+use super::calls::{BATCH_CALLS_MAX, ENTRIES_MAX, HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER};
 use super::cx::Cx;
+use super::judge::Permit;
 use super::loss::{bring_back, bring_back_dir, is_lost, remember};
-use super::proof::review_names;
+use super::proof::{is_left_to_repair, review_names};
 use super::seals;
 use super::wire::{self, Side, Window};
 use super::work::limit_touched;
+use crate::store::seals::{SealCall, SealReturn};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -144,17 +146,36 @@ fn surplus<'a>(wanted: &Names, found: &'a Names) -> Vec<&'a NameEntry> {
     found.values().filter(|entry| wanted.get(&entry.name) != Some(entry)).collect()
 }
 
-/// An entry that is foreign on one brick only may have lost its gfid, which an inspection restores. True: that may have happened.
-async fn identify_foreign(cx: &Cx, wanted: &Names, found: &Names) -> Result<bool, Errno> {
+/// An entry that is foreign on one brick only may have lost its gfid or its place in the index. True: that may have happened.
+async fn identify_foreign(cx: &Cx, dir: Gfid, wanted: &Names, found: &Names) -> Result<bool, Errno> {
     let mut has_restored = false;
     for (side, own, other) in [(cx.source, wanted, found), (cx.target, found, wanted)] {
         for entry in own.values() {
             if let Some(known) = other.get(&entry.name).filter(|known| entry.gfid == STRANGER && known.gfid != STRANGER) {
-                has_restored |= seals::inspect(cx, side, known.gfid, false).await?.is_broken();
+                has_restored |= reindex(cx, side, dir, known).await?;
             }
         }
     }
     Ok(has_restored)
+}
+
+/// One side has a foreign entry under the name of the other side's `known` one. Returns whether that may be identified now.
+async fn reindex(cx: &Cx, side: Side, dir: Gfid, known: &NameEntry) -> Result<bool, Errno> {
+    let gfid = known.gfid;
+    if seals::inspect(cx, side, gfid, false).await?.is_broken() {
+        return Ok(true);
+    }
+    let is_restored =
+        seals::call(cx, side, SealCall::Reindex { parent: dir, name: known.name.clone(), gfid }).await? == Some(SealReturn::Answer(true));
+    // Without a seal nothing shows whether it has lost its other extended attributes with its gfid.
+    if is_restored
+        && side == cx.source
+        && let (Some(ours), Some(theirs)) = (cx.stat(cx.source, gfid).await?, cx.stat(cx.target, gfid).await?)
+        && let Some(permit) = Permit::if_equal(ours.xattr_sum, 0).filter(|_| !cx.is_repair && theirs.xattr_sum != 0)
+    {
+        cx.reverse_copier(permit).copy_attributes(&ObjectInfo { xattr_sum: theirs.xattr_sum, ..ours.clone() }, Some(&ours), false).await?;
+    }
+    Ok(is_restored)
 }
 
 /// Makes the names of a directory equal: first takes away, then adds. `merge`: only adds.
@@ -163,11 +184,12 @@ pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), 
     let (mut found, mut found_next) = some_entries(cx, cx.target, dir, 0).await?;
     let mut changed = false;
     if (wanted_next, found_next) == (0, 0) {
-        if identify_foreign(cx, &wanted, &found).await? {
+        if identify_foreign(cx, dir, &wanted, &found).await? {
             (wanted, found) = (some_entries(cx, cx.source, dir, 0).await?.0, some_entries(cx, cx.target, dir, 0).await?.0);
         }
-        if !merge && !found.is_empty() {
-            review_names(cx, dir, surplus(&wanted, &found), Some(surplus(&found, &wanted))).await?;
+        let is_reviewed = !merge && (!found.is_empty() || cx.is_current_at_target(dir));
+        if is_reviewed && !review_names(cx, dir, surplus(&wanted, &found), Some(surplus(&found, &wanted))).await? {
+            return Ok(());
         }
         changed |= take_away_others(cx, dir, &wanted, &found, merge).await?;
         changed |= add_missing(cx, dir, &wanted, &found, merge).await?;
@@ -175,8 +197,8 @@ pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), 
         // Too many to be held: the other brick is asked for the names of one part after the other.
         loop {
             let there = look_up(cx, cx.source, dir, found.keys().collect()).await?;
-            if !merge {
-                review_names(cx, dir, surplus(&there, &found), Some(Vec::new())).await?;
+            if !merge && !review_names(cx, dir, surplus(&there, &found), Some(Vec::new())).await? {
+                return Ok(());
             }
             changed |= take_away_others(cx, dir, &there, &found, merge).await?;
             if found_next == 0 {
@@ -206,9 +228,17 @@ pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), 
 pub(super) async fn heal_names(cx: &Cx, dir: Gfid, names: &BTreeSet<Bytes>) -> Result<(), Errno> {
     let mut changed = false;
     for part in names.iter().collect::<Vec<_>>().chunks(NAMES_MAX) {
-        let wanted = look_up(cx, cx.source, dir, part.to_vec()).await?;
-        let found = look_up(cx, cx.target, dir, part.to_vec()).await?;
-        if !review_names(cx, dir, surplus(&wanted, &found), None).await? {
+        let look =
+            async || Ok::<_, Errno>((look_up(cx, cx.source, dir, part.to_vec()).await?, look_up(cx, cx.target, dir, part.to_vec()).await?));
+        let (mut wanted, mut found) = look().await?;
+        if identify_foreign(cx, dir, &wanted, &found).await? {
+            (wanted, found) = look().await?;
+        }
+        // A name that only the source has may be one that a lost write has brought back.
+        let added = if cx.is_current_at_target(dir) { surplus(&found, &wanted) } else { Vec::new() };
+        if (!added.is_empty() && is_left_to_repair(cx, dir, &seals::inspect(cx, cx.source, dir, true).await?).await?)
+            || !review_names(cx, dir, surplus(&wanted, &found), None).await?
+        {
             break;
         }
         changed |= take_away_others(cx, dir, &wanted, &found, false).await?;
@@ -316,6 +346,17 @@ pub(super) async fn link(cx: &Cx, parent: Gfid, name: &Bytes, gfid: Gfid) -> Res
     Err(Errno::EEXIST)
 }
 
+/// Of a directory that only the target has, and those above it: the one whose parent the source has too. That parent's seal decides for all.
+async fn uppermost_missing(cx: &Cx, mut parent: Gfid, mut entry: NameEntry) -> Result<(Gfid, NameEntry), Errno> {
+    for _ in 0..DEPTH_MAX {
+        let is_missing = cx.stat(cx.source, parent).await?.is_none();
+        let above = if is_missing { cx.stat(cx.target, parent).await?.and_then(|dir| dir.place) } else { None };
+        let Some(Place::At { parent: above, name }) = above else { break };
+        (entry, parent) = (NameEntry { name, gfid: parent, is_dir: true }, above);
+    }
+    Ok((parent, entry))
+}
+
 /// Removes an object that the source does not have, with what is left below it.
 pub(super) async fn remove(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
     if cx.stat(cx.source, gfid).await?.is_some() {
@@ -326,10 +367,13 @@ pub(super) async fn remove(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
     if let Some(Place::At { parent, name }) = target.as_ref().and_then(|t| t.place.clone()) {
         // Its name was not compared. The lookup restores a lost index entry.
         let entry = NameEntry { name: name.clone(), gfid, is_dir: true };
-        if cx.ask(HealCall::Lookup { parent, name }).await == Ok(HealReturn::Entry(Some(entry.clone()))) {
+        let found = cx.ask(HealCall::Lookup { parent, name }).await.and_then(wire::entry).ok().flatten();
+        let is_foreign = found.as_ref().is_some_and(|found| found.gfid == STRANGER);
+        if found.as_ref() == Some(&entry) || (is_foreign && reindex(cx, cx.source, parent, &entry).await?) {
             cx.look_at(gfid, true);
             return Ok(());
         }
+        let (parent, entry) = if cx.restart.is_some() { uppermost_missing(cx, parent, entry).await? } else { (parent, entry) };
         if !review_names(cx, parent, vec![&entry], None).await? {
             return Ok(());
         }

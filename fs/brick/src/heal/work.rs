@@ -8,7 +8,7 @@ use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
 use super::loss::restore;
-use super::proof::{Proof, hold_if_newer, pass_on_damage, remove_unknown_names, verify_source};
+use super::proof::{Proof, excuse_unreadable, hold_if_newer, pass_on_damage, remove_unknown_names, verify_size, verify_source};
 use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
@@ -58,7 +58,9 @@ pub(super) async fn run(mut cx: Cx, leg: Option<Leg>) -> Result<(), Errno> {
     for dir in refilled {
         cx.set_aside(dir, seals::renew_names(cx, cx.source, dir).await)?;
     }
-    finish_dirs(cx).await
+    finish_dirs(cx).await?;
+    excuse_unreadable(cx).await;
+    Ok(())
 }
 
 /// What the source lost, what turned up besides the plan, then removals, until there is nothing left of any.
@@ -362,6 +364,7 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
         }
     } else if let Some(permit) = permit {
         if let Some(target) = &target {
+            verify_size(cx, &mut source, target).await?;
             hold_if_newer(cx, &source.attr, &target.attr, &item.data).await;
         }
         copy_verified(cx, permit, &source, target.as_ref(), &item.data).await?;

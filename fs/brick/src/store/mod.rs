@@ -85,6 +85,14 @@ pub const SET_ASIDE: &str = "files that are not part of the volume were set asid
 /// Begins the report of a file with blocks that no copy in sync has. A colon and its path follow.
 pub const NO_GOOD_COPY: &str = "no good copy";
 
+/// What may stand between [`NO_GOOD_COPY`] and the colon, if it is not the data that is lost.
+#[doc(hidden)]
+pub mod no_good_copy {
+    pub const OF_METADATA: &str = " of the attributes or names";
+    pub const IN_SYNC: &str = " among the bricks in sync";
+    pub const ON_FULL_DISK: &str = " on a brick whose disk is too full to repair it";
+}
+
 /// Longest record that [`BrickStore::set_history`] takes.
 pub const HISTORY_BYTES_MAX: usize = 4072;
 

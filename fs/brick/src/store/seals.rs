@@ -4,6 +4,7 @@
 //! updates the seal by the difference that it makes, so earlier damage stays visible.
 
 use brickraft_vocabulary::fop::{Errno, Gfid, TimeSpec};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -115,6 +116,11 @@ pub enum SealCall {
     Evict { gfid: Gfid },
     /// Whether [`SealStore::note_applied`] has covered this operation.
     HasApplied { seq: u64 },
+    /// The size in a file's checksum header, also if a crash has left it in doubt.
+    RecordedSize { gfid: Gfid },
+    /// Another brick has this object under this name. If the entry here is foreign only because it has lost its gfid or its place in the
+    /// index, it gets that back. Answers whether it did.
+    Reindex { parent: Gfid, name: Bytes, gfid: Gfid },
 }
 
 /// The result of a [`SealCall`].
@@ -124,6 +130,7 @@ pub enum SealReturn {
     Evidence(Evidence),
     Next(u64),
     Answer(bool),
+    Size(Option<u64>),
 }
 
 /// What the following changes do to the versions of their objects.
@@ -157,7 +164,10 @@ pub trait SealStore {
     /// Verifies the names of a directory that is open. It is listed again only if something else than this store has changed it.
     fn check_names(&mut self, gfid: Gfid) -> NameCheck;
 
-    /// The objects that lookups and listings have found to do so since the last call.
+    /// Whether a directory has a seal that its names were not compared with, since it was last changed from outside. This reads nothing.
+    fn has_unchecked_names(&mut self, gfid: Gfid) -> bool;
+
+    /// The objects that lookups and listings have found to contradict their seals since the last call.
     fn take_broken(&mut self) -> Vec<Gfid>;
 
     fn execute(&mut self, call: &SealCall) -> Result<SealReturn, Errno>;

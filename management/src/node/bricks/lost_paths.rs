@@ -19,9 +19,10 @@ impl LostPaths {
         let mut paths = self.lock();
         let mut known = std::mem::take(&mut *paths);
         for report in reports {
-            let unnamed = || Gfid::parse(report.strip_prefix(NO_GOOD_COPY)?.strip_prefix(": <gfid:")?.strip_suffix('>')?);
+            let Some((what, object)) = report.split_once(": ").filter(|(what, _)| what.starts_with(NO_GOOD_COPY)) else { continue };
+            let unnamed = || Gfid::parse(object.strip_prefix("<gfid:")?.strip_suffix('>')?);
             if let Some(Some(path)) = unnamed().map(|gfid| paths.entry(gfid).or_insert(known.remove(&gfid).flatten())) {
-                *report = format!("{NO_GOOD_COPY}: {path}");
+                *report = format!("{what}: {path}");
             }
         }
     }

@@ -189,8 +189,7 @@ impl Joins {
             done: (0, 0),
         });
         if partial {
-            let restart =
-                cx.in_sync_at_start.contains(&from).then(|| Restart { changed: self.missed.get(&from).and_then(Missed::listed) });
+            let restart = cx.in_sync_at_start.contains(&from).then(|| Restart { changed: self.missed.get(&from).and_then(Missed::listed) });
             join.begin_partial(cx, &mut pipeline.heals, changes, restart);
         } else {
             // A full disk needs the removals before the cursor first, so a failed heal starts over.

@@ -14,6 +14,12 @@ use rustix::fs::OFlags;
 ///
 /// A write into a part of a bad block is admitted if another brick applies it too. The block stays bad here until it is repaired.
 pub fn check_change(cx: &mut Cx, r: &ClientRequest) -> Result<(), ReplicaError> {
+    let is_repairable = |cx: &Cx, gfid| cx.group.in_sync.len() > 1 && !cx.checksums.suspects.is_lost(gfid);
+    if let Fop::Link { gfid, .. } = r.fop {
+        // The mount would take the size in the reply.
+        let waits = cx.checksums.has_wrong_size(&mut cx.store, gfid, &r.fop) && is_repairable(cx, gfid);
+        return if waits { Err(ReplicaError::Busy) } else { Ok(()) };
+    }
     let (Fop::Write { gfid, .. }
     | Fop::Append { gfid }
     | Fop::Fallocate { gfid, .. }
@@ -21,7 +27,7 @@ pub fn check_change(cx: &mut Cx, r: &ClientRequest) -> Result<(), ReplicaError> 
     else {
         return Ok(());
     };
-    let has_no_good_copy = cx.group.in_sync.len() == 1 || cx.checksums.suspects.is_lost(gfid);
+    let has_no_good_copy = !is_repairable(cx, gfid);
     // A plain write does not depend on the size, and fails by itself if that is wrong.
     let is_damaged = (!matches!(r.fop, Fop::Write { .. }) && cx.checksums.has_wrong_size(&mut cx.store, gfid, &r.fop))
         || (has_no_good_copy && cx.checksums.splits_bad_block(&mut cx.store, gfid, &r.fop, &r.payload) == Ok(true));
@@ -38,7 +44,7 @@ pub fn damaged_blocks(cx: &mut Cx, fop: &Fop, data: &[u8]) -> Option<FileBlocks>
         }
         Fop::Open { flags, .. } if flags & (OFlags::RWMODE | OFlags::PATH).bits() != 0 => None,
         // The kernel sends no read for a file that has lost all its content, and neither does a mover.
-        Fop::Open { gfid, .. } | Fop::Lseek { gfid, .. } | Fop::Inspect { gfid, query: Inspection::Stat } => {
+        Fop::Open { gfid, .. } | Fop::GetAttr { gfid } | Fop::Lseek { gfid, .. } | Fop::Inspect { gfid, query: Inspection::Stat } => {
             cx.checksums.has_wrong_size(&mut cx.store, gfid, fop).then_some((gfid, 0..1))
         }
         _ => None,

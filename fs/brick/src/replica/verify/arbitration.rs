@@ -7,7 +7,7 @@ use crate::replica::paths::paths;
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::recovery::heal_session::HealSession;
 use crate::replica::{BrickId, Cx, LocalCopy};
-use brickraft_vocabulary::fop::{FileKind, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use std::collections::VecDeque;
 
 /// How an arbitration has ended.
@@ -19,12 +19,16 @@ pub enum Outcome {
     Settled,
     /// No copy is known to have the right attributes or names. The primary's is served.
     Unverified,
+    /// Some blocks have no good copy. Their checksums decide which reads fail.
+    DataInDoubt,
     /// No copy is known to have the right content, so reads fail.
     Unreadable,
     /// Its attributes contradict its seal, and a brick that is away may have a good copy. Any use of it fails.
     AwaitsCopy,
-    /// The same for a directory's names. Listings and the lookups of missing names fail.
+    /// The same for a directory's names. Listings and lookups fail.
     AwaitsNames,
+    /// A copy that has lost cannot be put aside. `is_readable`: it is not the primary's.
+    LacksRoom { is_readable: bool },
 }
 
 struct Action {
@@ -41,6 +45,7 @@ pub struct Arbitration {
     /// In the same order.
     copies: Vec<Observation>,
     reads_data: bool,
+    is_acknowledged: bool,
     has_merged: bool,
     actions: VecDeque<Action>,
     pub running: Option<(HealSession<CopyStep>, Option<BrickId>)>,
@@ -49,10 +54,11 @@ pub struct Arbitration {
 }
 
 impl Arbitration {
-    /// `reads_data`: the data may differ although sizes and times agree.
-    pub fn new(cx: &Cx, gfid: Gfid, reads_data: bool) -> Self {
+    /// `reads_data`: the data may differ although sizes and times agree. `is_acknowledged`: a user has confirmed its attributes and names.
+    pub fn new(cx: &Cx, gfid: Gfid, reads_data: bool, is_acknowledged: bool) -> Self {
         let (bricks, (copies, actions)) = ([vec![cx.brick], cx.others()].concat(), Default::default());
-        let mut arbitration = Self { gfid, bricks, copies, reads_data, has_merged: false, actions, running: None, outcome: None };
+        let mut arbitration =
+            Self { gfid, bricks, copies, reads_data, is_acknowledged, has_merged: false, actions, running: None, outcome: None };
         arbitration.observe();
         arbitration
     }
@@ -80,6 +86,7 @@ impl Arbitration {
             cx.note_damage(format!("the repair of {path} on brick {brick:016x} failed: {e}"));
             // This brick's copy is repaired first, so it is right by the time that another one is saved or changed.
             self.outcome = Some(match changes {
+                None if e == Errno::ENOSPC => Outcome::LacksRoom { is_readable: brick != cx.brick },
                 _ if brick == cx.brick => Outcome::Unreadable,
                 Some(_) => Outcome::Settled,
                 None => Outcome::Unverified,
@@ -162,17 +169,22 @@ impl Arbitration {
             self.observe();
             return None;
         }
-        if self.bricks.len() < cx.group.members.len() && own.evidence.is_broken() {
+        let is_complete = self.bricks.len() == cx.group.members.len();
+        if !is_complete && own.evidence.is_broken() {
             return Some(if own.evidence.has_wrong_attributes() { Outcome::AwaitsCopy } else { Outcome::AwaitsNames });
         }
         // Reads of bad blocks fail by themselves.
         if !are_dirs && (own.evidence.is_unreadable() || !(read_alike || own.has_errors)) {
+            // A later heal or primary must not take one of them for right.
+            if is_complete && self.copies.iter().all(|copy| copy.evidence.is_verified() && !copy.is_damaged()) {
+                self.actions.extend(self.bricks.iter().map(|&peer| Action { peer, step: CopyStep::mark_unreadable(gfid), changes: None }));
+            }
             return Some(Outcome::Unreadable);
         }
-        // No better copy can turn up, and a broken seal would hide further damage.
-        if self.bricks.len() == cx.group.members.len() && self.all_have_the_same(Observation::value) && !own.has_errors {
+        if is_complete && self.is_acknowledged && self.all_have_the_same(Observation::value) && !own.has_errors {
             self.actions.extend(self.bricks.iter().map(|&peer| Action { peer, step: CopyStep::accept(gfid), changes: None }));
+            return Some(Outcome::Settled);
         }
-        Some(Outcome::Unverified)
+        Some(if own.has_errors { Outcome::DataInDoubt } else { Outcome::Unverified })
     }
 }

@@ -1,6 +1,6 @@
 //! Checks the primary's answers with a second brick, in case somebody has altered a brick's directory.
 //!
-//! This covers negative answers, and the attributes of a listed directory or an opened file. A mismatch is
+//! This covers negative answers, lookups in a directory whose names are not verified by its seal, and the attributes of a listed directory or an opened file. A mismatch is
 //! [repaired](super::repair) before the request runs again.
 
 use super::repair::Repairs;
@@ -166,7 +166,11 @@ impl Confirmer {
                 let (has_changed, agrees) = (cx.store.query(&probe.fop) != mine, agree(&mine, &theirs));
                 // Directories of versions are seldom idle, and a repair compares again under its lock.
                 let is_own_lookup = request.session == 0 && matches!(request.fop, Fop::Lookup { .. });
-                let is_changing = !is_own_lookup && named_objects(&request.fop).any(|gfid| pipeline.is_changing(gfid));
+                let found = mine.as_ref().ok().and_then(Reply::object);
+                let is_same_object = found.is_some() && found == theirs.as_ref().ok().and_then(Reply::object);
+                let is_changing = (is_same_object
+                    && found.is_some_and(|gfid| pipeline.is_changing(gfid) || repairs.undecided.contains(gfid)))
+                    || (!is_own_lookup && named_objects(&request.fop).any(|gfid| pipeline.is_changing(gfid)));
                 if (has_changed || !agrees || matches!(theirs, Err(e) if e != Errno::ENOENT)) && !cx.check_intact() {
                     pipeline.busy(cx, &request);
                 } else if agrees || has_changed || is_changing || named_objects(&probe.fop).any(|gfid| repairs.undecided.contains(gfid)) {

@@ -13,7 +13,7 @@ use crate::store::{Access, BucketSet, NO_GOOD_COPY};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::checksum::BLOCK_BYTES;
 use brickraft_vocabulary::fop::{Errno, Gfid, TimeSpec};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A brick that is out of sync has other things to do.
@@ -33,6 +33,8 @@ pub struct Integrity {
     pub suspects: Vec<Gfid>,
     /// At the primary: the paths of files with blocks that no copy in sync has.
     lost: BTreeMap<Gfid, String>,
+    /// Damaged files that were removed, and are only kept in case they are open. They are not reported.
+    unlinked: BTreeSet<Gfid>,
     /// The store's last reports of files that it has set aside.
     set_aside: Vec<String>,
     /// Checksum errors from before the brick was opened.
@@ -49,6 +51,7 @@ impl Integrity {
             prefetch: None,
             suspects: Vec::new(),
             lost: BTreeMap::new(),
+            unlinked: BTreeSet::new(),
             set_aside: Vec::new(),
             earlier_errors: errors,
             saved_errors: errors,
@@ -78,7 +81,7 @@ impl Integrity {
         let lost = self.lost.values().map(|path| format!("{NO_GOOD_COPY}: {path}"));
         let errors = Some(self.total_errors(cx.checksums.suspects.errors())).filter(|errors| *errors > 0);
         let errors = errors.map(|errors| format!("checksum errors on brick {:016x} since it was created: {errors}", cx.brick));
-        let damaged = self.patrol.rotten() + cx.checksums.suspects.damaged_files().len();
+        let damaged = self.patrol.rotten() + cx.checksums.suspects.damaged_files().difference(&self.unlinked).count();
         (damaged as u64, self.set_aside.iter().cloned().chain(lost).chain(errors).collect())
     }
 
@@ -152,6 +155,12 @@ impl Integrity {
         }
         let mut damaged = cx.checksums.suspects.damaged_files();
         damaged.retain(|gfid| !cx.checksums.forget_if_deleted(&mut cx.store, *gfid));
+        self.unlinked = damaged
+            .iter()
+            .copied()
+            .filter(|gfid| !cx.sessions.is_open(*gfid) && cx.attr(*gfid).is_ok_and(|attr| attr.nlink == 0))
+            .collect();
+        damaged.retain(|gfid| !self.unlinked.contains(gfid));
         damaged.retain(|gfid| cx.role == Role::Primary && (cx.group.in_sync.len() == 1 || cx.checksums.suspects.is_lost(*gfid)));
         let mut known = std::mem::take(&mut self.lost);
         let named = |gfid| (gfid, known.remove(&gfid).unwrap_or_else(|| paths(cx, &[gfid]).concat()));

@@ -238,7 +238,7 @@ impl Repairs {
             Stage::Waiting => {
                 *began = cx.now;
                 *stage = if let Kind::Arbitrate { gfid, reads_data } = job.kind {
-                    Stage::Arbitrating(Arbitration::new(cx, gfid, reads_data))
+                    Stage::Arbitrating(Arbitration::new(cx, gfid, reads_data, self.undecided.is_acknowledged(gfid)))
                 } else {
                     probes.probe(cx, pipeline, job.peer, job.probe.clone(), Purpose::Repair);
                     Stage::Probing(None)
@@ -306,7 +306,7 @@ impl Repairs {
     /// Calls of the old epoch will be refused, so the running repair starts over.
     pub fn on_new_epoch(&mut self) {
         self.running.iter_mut().for_each(|r| r.stage = Stage::Waiting);
-        self.undecided = Undecided::default();
+        self.undecided.reset();
     }
 }
 

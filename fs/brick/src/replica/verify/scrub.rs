@@ -313,7 +313,7 @@ impl Scrub {
             if f.verdict == Verdict::Undecidable(Doubt::BothSigned)
                 || (f.verdict == Verdict::Undecidable(Doubt::BothDamaged) && !cx.checksums.is_on())
             {
-                repairs.undecided.record(cx, f.gfid, super::arbitration::Outcome::Unverified);
+                repairs.undecided.record(cx, f.gfid, super::arbitration::Outcome::DataInDoubt);
             }
             if self.peer == cx.brick {
                 note_about(cx, f.gfid, "is damaged, and no other copy is in sync");

@@ -1,13 +1,14 @@
 //! The objects of which no copy in sync is known to be right. They are judged again by the next scrub, or when the bricks change.
 
 use super::arbitration::Outcome;
-use crate::replica::Cx;
 use crate::replica::paths::paths;
+use crate::replica::{Cx, is_hidden_xattr};
 use crate::store::NO_GOOD_COPY;
+use crate::store::no_good_copy::{IN_SYNC, OF_METADATA, ON_FULL_DISK};
 use crate::touches::named_objects;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply};
-use std::collections::BTreeMap;
+use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply, SetAttr};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Beyond this number the list starts over.
@@ -23,6 +24,8 @@ pub struct Undecided {
     objects: BTreeMap<Gfid, Outcome>,
     named: BTreeMap<Gfid, String>,
     intact: BTreeMap<Gfid, Time>,
+    /// Objects in doubt whose attributes a user has set since. They count as right from their next arbitration on.
+    acknowledged: BTreeSet<Gfid>,
 }
 
 impl Undecided {
@@ -33,9 +36,14 @@ impl Undecided {
         self.intact.extend((outcome == Outcome::Intact).then_some((gfid, cx.now)));
         if matches!(outcome, Outcome::Intact | Outcome::Settled) {
             self.objects.remove(&gfid);
+            self.acknowledged.remove(&gfid);
         } else if self.objects.insert(gfid, outcome).is_none() && self.named.len() < NAMED_MAX {
             let path = paths(cx, &[gfid]).concat();
-            let what = if outcome == Outcome::Unverified { "" } else { "; reads fail" };
+            let what = if matches!(outcome, Outcome::Unverified | Outcome::DataInDoubt | Outcome::LacksRoom { is_readable: true }) {
+                ""
+            } else {
+                "; reads fail"
+            };
             cx.note_damage(format!("{path}: no checksum shows which copy is correct{what}"));
         }
         self.refresh(cx);
@@ -50,6 +58,26 @@ impl Undecided {
         self.named.retain(|gfid, _| self.objects.contains_key(gfid));
         let next = self.objects.keys().find(|gfid| !self.named.contains_key(gfid)).filter(|_| self.named.len() < NAMED_MAX);
         self.named.extend(next.map(|gfid| (*gfid, paths(cx, &[*gfid]).concat())));
+    }
+
+    /// Has all of them judged again.
+    pub fn reset(&mut self) {
+        *self = Self { acknowledged: std::mem::take(&mut self.acknowledged), ..Self::default() };
+    }
+
+    pub fn note_change(&mut self, fop: &Fop) {
+        let (Fop::SetAttr { gfid, set: SetAttr { mode: Some(_), .. } | SetAttr { uid: Some(_), .. } }
+        | Fop::SetXattr { gfid, .. }
+        | Fop::RemoveXattr { gfid, .. }) = *fop
+        else {
+            return;
+        };
+        let is_by_user = !matches!(fop, Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. } if is_hidden_xattr(name));
+        self.acknowledged.extend((is_by_user && self.objects.get(&gfid) == Some(&Outcome::Unverified)).then_some(gfid));
+    }
+
+    pub fn is_acknowledged(&self, gfid: Gfid) -> bool {
+        self.acknowledged.contains(&gfid)
     }
 
     pub fn contains(&self, gfid: Gfid) -> bool {
@@ -79,7 +107,10 @@ impl Undecided {
             | Fop::ReadLink { gfid }
             | Fop::Write { gfid, .. }
             | Fop::Append { gfid }
-            | Fop::Inspect { gfid, .. } => matches!(self.objects.get(&gfid), Some(Outcome::Unreadable | Outcome::AwaitsNames)),
+            | Fop::Inspect { gfid, .. } => matches!(
+                self.objects.get(&gfid),
+                Some(Outcome::Unreadable | Outcome::AwaitsNames | Outcome::LacksRoom { is_readable: false })
+            ),
             Fop::ReadDir { gfid, .. } => self.awaits_names(gfid),
             _ => false,
         }
@@ -89,7 +120,7 @@ impl Undecided {
     pub fn censor(&self, fop: &Fop, result: &mut FopResult) -> bool {
         match (fop, result) {
             _ if self.objects.is_empty() => {}
-            (Fop::Lookup { parent, .. }, Err(Errno::ENOENT)) => return !self.awaits_names(*parent),
+            (Fop::Lookup { parent, .. }, _) if self.awaits_names(*parent) => return false,
             (Fop::Lookup { .. }, Ok(found)) => return !found.object().is_some_and(|gfid| self.awaits_copy(gfid)),
             (_, Ok(Reply::Entries { entries, .. })) => {
                 entries.iter_mut().filter(|entry| self.awaits_copy(entry.gfid)).for_each(|entry| entry.attr = None)
@@ -100,6 +131,11 @@ impl Undecided {
     }
 
     pub fn reports(&self) -> impl Iterator<Item = String> {
-        self.named.values().map(|path| format!("{NO_GOOD_COPY}: {path}"))
+        self.named.iter().map(|(gfid, path)| match self.objects.get(gfid) {
+            Some(Outcome::Unverified) => format!("{NO_GOOD_COPY}{OF_METADATA}: {path}"),
+            Some(Outcome::AwaitsCopy | Outcome::AwaitsNames) => format!("{NO_GOOD_COPY}{IN_SYNC}: {path}"),
+            Some(Outcome::LacksRoom { .. }) => format!("{NO_GOOD_COPY}{ON_FULL_DISK}: {path}"),
+            _ => format!("{NO_GOOD_COPY}: {path}"),
+        })
     }
 }

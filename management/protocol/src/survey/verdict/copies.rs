@@ -3,6 +3,7 @@
 use super::{count, list};
 use crate::survey::{Brick, BrickState, Finding, Group, Heal, Kind, Remedy, Severity, Survey, Volume};
 use brickraft_brick::replica::Conflict;
+use brickraft_brick::store::no_good_copy::{IN_SYNC, OF_METADATA, ON_FULL_DISK};
 use brickraft_brick::store::{HELD, NO_GOOD_COPY, SET_ASIDE};
 use brickraft_volume::rebalance::RebalanceState;
 
@@ -236,7 +237,15 @@ fn damage(volume: &Volume, group: &Group, good: usize) -> Vec<Finding> {
     let (set_aside, recent): (Vec<_>, Vec<_>) = group.damage.iter().partition(|line| line.starts_with(SET_ASIDE) || line.starts_with(HELD));
     let (lost, recent): (Vec<_>, Vec<_>) = recent.into_iter().partition(|line| line.starts_with(NO_GOOD_COPY));
     for line in lost {
-        let what = format!("{}: {line}. Reads of its damaged blocks fail. If all bricks are in sync, restore or remove it", volume.name);
+        let advice = match line[NO_GOOD_COPY.len()..].split(':').next() {
+            Some(OF_METADATA) => {
+                "Correct its mode, owner, extended attributes and entries, confirm them with chmod or chown, and scrub the volume"
+            }
+            Some(IN_SYNC) => "It cannot be used until another brick of its group returns, or is replaced or removed",
+            Some(ON_FULL_DISK) => "Another brick has a good one. Free 5% of that disk, and scrub the volume",
+            _ => "Reads of its damaged blocks fail. If all bricks are in sync, restore or remove it",
+        };
+        let what = format!("{}: {line}. {advice}", volume.name);
         found.push(about(volume, Severity::Danger, Kind::Damage, what, look()));
     }
     for line in set_aside {

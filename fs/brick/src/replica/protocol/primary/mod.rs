@@ -302,7 +302,7 @@ impl Primary {
         // For the bricks that are in sync, a full heal is a scrub.
         let scrubs = matches!(request, AdminRequest::Scrub) || (matches!(request, AdminRequest::HealFull) && !cx.others().is_empty());
         if scrubs && self.may_scrub() && self.scrubs.begin(cx, &mut self.pipeline.heals, HealPlan::full(), None) {
-            self.repairs.undecided = Default::default();
+            self.repairs.undecided.reset();
         }
     }
 

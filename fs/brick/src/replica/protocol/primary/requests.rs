@@ -152,6 +152,7 @@ impl Primary {
             cx.order.done(ticket);
             return self.answer_unapplied(cx, &r, Err(Errno::EIO));
         }
+        self.repairs.undecided.note_change(&r.fop);
         let admission = self.guards.admit(cx, &mut self.pipeline, &mut r, &behind);
         self.launch_prepared(cx, local);
         match admission.map(|()| access::check_change(cx, &r)) {
@@ -351,7 +352,9 @@ impl Primary {
             cx.tasks.insert(ticket, Task::Query(r, confirmed));
             return cx.submit(DataTask::Query(ticket), DataOp::Read { gfid, offset, len });
         }
-        if let Some(blocks) = access::damaged_blocks(cx, &r.fop, &[]) {
+        // A file that cannot be repaired must still be removable.
+        let may_be_damaged = !(confirmed && matches!(r.fop, Fop::GetAttr { .. }));
+        if let Some(blocks) = may_be_damaged.then(|| access::damaged_blocks(cx, &r.fop, &[])).flatten() {
             cx.order.done(ticket);
             return self.repair_for(cx, r, confirmed, blocks);
         }
@@ -367,9 +370,9 @@ impl Primary {
         }
         cx.take_broken_seals();
         let mut result = objects(cx, &r).unwrap_or_else(|| access::query(cx, &r.fop));
-        // A second brick confirms a missing name. Without one the seal has to, while a better copy may return.
-        let verifies_absence = cx.group.in_sync.len() == 1 && cx.group.members.len() > 1 && !self.confirmer.hints.never_existed(&r.fop);
-        let broken = broken_entries(cx, &r.fop, verifies_absence && result == Err(Errno::ENOENT));
+        // A second brick confirms a lookup. Without one the seal has to, while a better copy may return.
+        let is_unconfirmed = cx.group.in_sync.len() == 1 && cx.group.members.len() > 1;
+        let broken = broken_entries(cx, &r.fop, is_unconfirmed && matches!(r.fop, Fop::Lookup { .. }));
         if self.repairs_first(cx, &r, broken) {
             return cx.order.done(ticket);
         }
@@ -426,7 +429,8 @@ impl Primary {
             return self.confirmer.answer_statfs(cx, &mut self.pipeline, r, mine);
         }
         let may_be_lost = result == Err(Errno::ENOENT) && !self.confirmer.hints.never_existed(&r.fop);
-        if !confirmed && may_be_lost && self.confirmer.confirm(cx, &mut self.pipeline, &r) {
+        let may_be_wrong = !confirmed && result.is_ok() && self.has_unverified_name(cx, &r.fop);
+        if !confirmed && (may_be_lost || may_be_wrong) && self.confirmer.confirm(cx, &mut self.pipeline, &r) {
             return;
         }
         self.pipeline.show(cx, &r, result, payload);

@@ -25,14 +25,14 @@ pub(super) fn broken_objects(cx: &mut Cx, fop: &Fop, behind: &[Attr]) -> Vec<Gfi
 }
 
 /// Those that a lookup or a listing has just come across. Their directory follows, since an entry may have the wrong gfid.
-/// `is_absent`: a lookup has found nothing, so the directory's names are verified too.
-pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop, is_absent: bool) -> Vec<Gfid> {
+/// `checks_names`: the directory's names are verified too.
+pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop, checks_names: bool) -> Vec<Gfid> {
     let mut broken = cx.take_broken_seals();
     let (Fop::Lookup { parent: dir, .. } | Fop::ReadDir { gfid: dir, .. }) = *fop else { return Vec::new() };
     let count = broken.len();
     broken.retain(|gfid| *gfid == dir || cx.has_broken_seal(*gfid, false));
-    let has_lost_name = is_absent && cx.store.seals().is_some_and(|seals| seals.check_names(dir) == NameCheck::Wrong);
-    broken.extend((broken.len() < count || has_lost_name).then_some(dir));
+    let has_wrong_names = checks_names && cx.store.seals().is_some_and(|seals| seals.check_names(dir) == NameCheck::Wrong);
+    broken.extend((broken.len() < count || has_wrong_names).then_some(dir));
     broken
 }
 
@@ -44,14 +44,20 @@ impl Primary {
         }
         cx.take_broken_seals();
         let mut result = cx.store.query(fop);
-        let is_absent = result == Err(Errno::ENOENT) && names_hidden(fop) && !self.confirmer.hints.never_existed(fop);
-        let mut broken = [broken_entries(cx, fop, is_absent), broken_objects(cx, fop, &[])].concat();
+        let checks_names = matches!(fop, Fop::Lookup { .. }) && names_hidden(fop) && !self.confirmer.hints.never_existed(fop);
+        let mut broken = [broken_entries(cx, fop, checks_names), broken_objects(cx, fop, &[])].concat();
         broken.retain(|gfid| self.repairs.undecided.is_worth_repairing(*gfid));
         if !broken.is_empty() && self.repairs.has_room() {
             self.repairs.queue_suspects(cx, &broken, false, None);
         }
         let is_known = !self.repairs.undecided.forbids(fop) && self.repairs.undecided.censor(fop, &mut result);
         broken.is_empty().then_some(if is_known { result } else { Err(record::DAMAGED) })
+    }
+
+    /// Whether `fop` is a lookup whose entry may lead to the wrong object, for all that the seals have shown.
+    pub(super) fn has_unverified_name(&self, cx: &mut Cx, fop: &Fop) -> bool {
+        let (Fop::Lookup { parent, name }, 2..) = (fop, cx.group.in_sync.len()) else { return false };
+        name != ".." && !self.confirmer.hints.is_new(*parent) && cx.store.seals().is_some_and(|seals| seals.has_unchecked_names(*parent))
     }
 
     /// Returns whether it has taken charge of the request.

@@ -11,10 +11,12 @@ use super::DirStore;
 use super::namespace::index::{Index, Obj};
 use super::namespace::{far, remove, repair};
 use super::sys::{self, At, Res};
+use crate::checksums::layout::header_content;
 use crate::heal::STRANGER;
 use crate::store::BrickStore;
 use crate::store::seals::{Evidence, NameCheck, Seal, SealCall, SealReturn, SealStore, Stamp, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
+use findings::DirState;
 use record::Record;
 use rustix::fs::{Advice, fadvise};
 
@@ -105,27 +107,18 @@ impl SealStore for DirStore {
     }
 
     fn check_names(&mut self, gfid: Gfid) -> NameCheck {
-        let index = &mut self.index;
-        let Some(dir) = index.cached_dir(gfid).or_else(|| index.hint(gfid)).filter(|_| index.sealer.is_on) else {
-            return NameCheck::Passed;
-        };
-        let (Ok(stat), Ok(Some(Record { seal: Some(Seal { names: Some(sum), .. }), .. }))) =
-            (sys::stat_fd(&dir), Record::read(At::Fd(&dir)))
-        else {
-            return NameCheck::Passed;
-        };
-        let ctime = sys::attr(gfid, &stat).ctime;
-        // A new sum shows a change of our own.
-        let check = match index.findings.checked.get(gfid).filter(|(time, known, _)| *time == ctime || *known != sum) {
-            Some((.., check)) => check,
-            None => match inspect(index, gfid, true) {
-                Ok(found) if found.imbalance().is_some_and(|sum| sum != 0) => return NameCheck::Wrong,
-                Ok(Evidence { names: None, .. }) => NameCheck::TooMany,
-                _ => NameCheck::Passed,
-            },
-        };
-        index.findings.checked.put(gfid, (ctime, sum, check));
+        let Some(state) = DirState::of(&mut self.index, gfid) else { return NameCheck::Passed };
+        let check = self.index.findings.recall(gfid, state).unwrap_or_else(|| match inspect(&mut self.index, gfid, true) {
+            Ok(found) if found.imbalance().is_some_and(|sum| sum != 0) => NameCheck::Wrong,
+            Ok(Evidence { names: None, .. }) => NameCheck::TooMany,
+            _ => NameCheck::Passed,
+        });
+        self.index.findings.remember(gfid, state, check);
         check
+    }
+
+    fn has_unchecked_names(&mut self, gfid: Gfid) -> bool {
+        DirState::of(&mut self.index, gfid).is_some_and(|state| self.index.findings.recall(gfid, state) != Some(NameCheck::Passed))
     }
 
     fn take_broken(&mut self) -> Vec<Gfid> {
@@ -143,6 +136,14 @@ impl SealStore for DirStore {
                 return Ok(next.map_or(SealReturn::Done, SealReturn::Next));
             }
             SealCall::HasApplied { seq } => return Ok(SealReturn::Answer(positions::contains(self.index.private(), seq))),
+            SealCall::RecordedSize { gfid } => {
+                let header = record::read_header(At::Fd(&*self.index.file(gfid)?))?;
+                return Ok(SealReturn::Size(header.and_then(|header| header_content(&header).0)));
+            }
+            SealCall::Reindex { parent, ref name, gfid } => {
+                self.mark_dirty(gfid.bucket())?;
+                return reindex::restore_confirmed(&mut self.index, parent, name, gfid).map(SealReturn::Answer);
+            }
             SealCall::Disown { gfid } => {
                 let (path, _) = self.index.leaf(gfid)?;
                 self.mark_dirty(gfid.bucket())?;

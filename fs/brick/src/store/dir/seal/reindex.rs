@@ -2,6 +2,7 @@
 
 use super::digests;
 use super::record::{BROKEN, Record};
+use crate::store::check;
 use crate::store::dir::namespace::index::{DirPlace, Index, leaf_path, open_bucket, parse_name};
 use crate::store::dir::namespace::{Entry, far::name_of, repair};
 use crate::store::dir::sys::{self, At, Res};
@@ -35,14 +36,36 @@ pub fn restore_entry(index: &mut Index, (parent, dir, path): Entry<'_>, is_dir: 
     let Some(gfid) = sealed_gfid(At::Path(dir, path))?.filter(|gfid| repair::stat(index, *gfid).err() == Some(Errno::ENOENT)) else {
         return Ok(None);
     };
+    enter(index, (parent, dir, path), gfid, is_dir).map(|()| Some(gfid))
+}
+
+fn enter(index: &mut Index, (parent, dir, path): Entry<'_>, gfid: Gfid, is_dir: bool) -> Res<()> {
     index.forget(gfid);
     if is_dir {
-        index.set_place(gfid, &[DirPlace::At(parent, name_of(path).to_vec())])?;
-    } else {
-        index.in_bucket(gfid, |private| sys::link(dir, path, private, &leaf_path(gfid)))?;
-        remove_misnamed_link(index, gfid)?;
+        return index.set_place(gfid, &[DirPlace::At(parent, name_of(path).to_vec())]);
     }
-    Ok(Some(gfid))
+    index.in_bucket(gfid, |private| sys::link(dir, path, private, &leaf_path(gfid)))?;
+    remove_misnamed_link(index, gfid)
+}
+
+/// See [`SealCall::Reindex`](crate::store::seals::SealCall::Reindex). The other brick stands in for a seal.
+pub fn restore_confirmed(index: &mut Index, parent: Gfid, name: &[u8], gfid: Gfid) -> Res<bool> {
+    check::name(parent, name)?;
+    let (dir, path) = (index.parent_dir(parent)?, index.far.path(parent, name)?.into_owned());
+    let at = At::Path(&dir, &path);
+    let (claimed, stat) = (at.gfid()?, at.stat()?);
+    let is_indexed = match index.indexed_leaf(gfid)? {
+        Some(leaf) => sys::is_same_inode(&leaf, &stat),
+        None => sys::is_dir(&stat) && index.places(gfid) == Ok(vec![DirPlace::At(parent, name.to_vec())]),
+    };
+    match claimed {
+        Some(claimed) if claimed == gfid && repair::stat(index, gfid).err() == Some(Errno::ENOENT) => {
+            enter(index, (parent, &dir, &path), gfid, sys::is_dir(&stat))?
+        }
+        None if is_indexed && !index.sealer.is_on => Record { gfid, seal: None, header: None }.write(at)?,
+        _ => return Ok(false),
+    }
+    Ok(true)
 }
 
 /// For an index entry whose object lacks that gfid. `ESTALE`: it was the entry that was wrong, and it is gone. Otherwise the object
