@@ -107,6 +107,7 @@ fn removed_alone(restart: bool) {
     let content = writer::content(7);
     fs::remove_file(mnt.join("tree").join(gone)).expect("remove a file");
     fs::write(mnt.join("tree").join(rewritten), &content).expect("rewrite a file");
+    writer::write_durably(&mnt.join("tree/new"), b"only the primary has this").expect("create a file");
     lab.hosts[2].unmount("mnt");
     lab.remove_all(primary, false);
     if restart {
@@ -115,6 +116,12 @@ fn removed_alone(restart: bool) {
     }
     lab.hosts[other].start();
     lab.bricks_become_equal();
+    // No copy knows the new file's name.
+    let (host, brick) = (&lab.hosts[primary], lab.hosts[primary].brick("brick"));
+    let (held, to) = (host.ok(&["brick", "held", &brick]), host.dir.join("restored"));
+    let id = held.lines().find(|line| line.contains("its name is lost")).and_then(|line| line.split(' ').next()).expect(&held);
+    host.ok(&["brick", "held", &brick, "--restore", id, "--to", to.to_str().expect("plain path")]);
+    assert_eq!(fs::read(host.path(to)).expect("read"), b"only the primary has this");
     let mnt = lab.hosts[2].mount("h1,h2", "rep", "mnt").join("tree");
     let there = tree::files(&mnt);
     assert_eq!(there, files[1..], "the files that are there");

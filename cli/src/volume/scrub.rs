@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// How long an interrupted scrub may take to resume, and a finished one to repair what it has found.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
+/// How long the search for the paths of damaged files may take. Some have none.
+const PATH_SEARCH_MAX: Duration = Duration::from_secs(15);
 const ATTEMPTS_MAX: usize = 3;
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -52,8 +54,10 @@ fn follow(c: &Context_, first: &HealReport) -> Result<HealReport> {
             return Some(reading(&brick_name(report, slowest.brick), slowest));
         }
         let is_settling = |group: &GroupInfo| reports(group, SCRUB_INTERRUPTED) || awaits_repair(group);
-        (report.groups.iter().any(is_settling) && last_running.get().elapsed() < SETTLE_MAX)
-            .then(|| Reading { note: "waiting for repairs".into(), ..Reading::default() })
+        let waits =
+            [(is_settling as fn(&GroupInfo) -> bool, SETTLE_MAX, "waiting for repairs"), (awaits_path, PATH_SEARCH_MAX, "finding paths")];
+        let wait = waits.into_iter().find(|(is_due, limit, _)| report.groups.iter().any(is_due) && last_running.get().elapsed() < *limit);
+        wait.map(|(_, _, note)| Reading { note: note.into(), ..Reading::default() })
     };
     until_over(c, &format!("scrub {name}"), (&Ask::VolumeHealInfo { name: name.clone() }, first.clone()), unfinished)
 }
@@ -68,6 +72,10 @@ fn reports(group: &GroupInfo, prefix: &str) -> bool {
 
 fn awaits_repair(group: &GroupInfo) -> bool {
     group.rotten > 0 && !reports(group, NO_GOOD_COPY)
+}
+
+fn awaits_path(group: &GroupInfo) -> bool {
+    group.damage.iter().any(|line| line.starts_with(NO_GOOD_COPY) && line.contains(": <gfid:"))
 }
 
 /// Why the scrub between two reports does not show that the volume is intact.

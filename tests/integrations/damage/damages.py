@@ -57,6 +57,8 @@ class Target:
     # Before the workload's second step: the entry, and the regular files that it has lost since.
     earlier: Entry | None
     deleted: list[Entry]
+    # Its name before that step, if it was renamed.
+    former: Path | None
     # The same entry of another specimen. "swap" takes its bytes, as a misdirected write would.
     other: Entry | None
     # Takes the inode's number.
@@ -69,6 +71,8 @@ class Target:
             ("entry", "remove"): lambda: remove(path),
             ("entry", "flip"): lambda: path.rename(path.with_name(path.name[:-1] + chr(ord(path.name[-1]) ^ 1))),
         }
+        if self.former:
+            found["entry", "revert"] = partial(path.rename, self.former)
         if len(self.links) > 1:
             found["entry", "swap"] = self.split_link
             if "index" in path.parts:

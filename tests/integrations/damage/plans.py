@@ -25,6 +25,7 @@ REGRESSIONS = [
     Case("large", "it", "data", "flip"),
     Case("small", "it", "trusted.brickraft.gfid", "revert"),
     Case("directory", "it", "inode", "swap"),
+    Case("moved", "it/second", "entry", "revert"),
 ]
 
 

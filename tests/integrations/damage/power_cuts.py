@@ -124,21 +124,20 @@ def cut_power(program: str, work: Path, seed: int, cuts: int) -> Iterator[Violat
 def upgrade(program: str, work: Path, seed: int, released: str) -> Iterator[Violation]:
     """Each server gets the new program at a power cut. Further cuts interrupt the rise of the format level, and the scrub that seals."""
     bed = Testbed(released, work, copies_of(seed))
-    bed.older = dict.fromkeys(SERVERS, released)
     writers = prepare(bed, work, seed, LEVELS[1])
 
     def raise_level() -> None:
         # The servers may still count the old program's last mount.
         bed.wait_for("the upgrade", lambda: bed.attempt("volume", "upgrade", VOLUME).returncode == 0, 1)
 
-    steps = [(f"the upgrade of {server}", [server], partial(bed.older.pop, server)) for server in random.sample(SERVERS, len(SERVERS))]
+    steps = [(f"the upgrade of {server}", [server], partial(bed.programs.update, {server: program})) for server in random.sample(SERVERS, len(SERVERS))]
     steps += [("`volume upgrade`", SERVERS, raise_level), ("the first scrub", SERVERS, lambda: bed.volume("scrub", check=False))]
     for what, servers, step in steps:
         cut_under_load(bed, writers, servers, step)
-        bed.program = released if bed.older else program
+        bed.program = program if len(bed.programs) == len(SERVERS) else released
         yield from (Violation(SHARED, kind, f"after {what}, {detail}") for kind, detail in check(bed, writers, scrubs=False))
     yield from cut_and_finish(bed, writers, 2)
     for brick in (brick for group in range(bed.groups) for brick in bed.bricks(group)):
         for path, entry in objects(walk(directory(brick))).items():
             if len(entry.attributes.get("trusted.brickraft.gfid", b"")) == GFID_BYTES:
-                yield Violation(SHARED, "unrepaired", f"{path} has no seal after a scrub")
+                yield Violation(SHARED, "unrepaired", f"{brick}/{path} has no seal after a scrub")

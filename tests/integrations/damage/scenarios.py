@@ -100,10 +100,10 @@ class Round:
         for entry in self.earlier.values():
             if entry.gfid and stat.S_ISREG(entry.inode.st_mode) and not entry.path.exists():
                 deleted[entry.path.parent].append(entry)
-        found = {}
+        found, gone = {}, {it.gfid: it.path for it in self.earlier.values() if it.gfid and it.is_directory and not it.path.exists()}
         for (owner, label), entry in entries.items():
             earlier, other = self.earlier.get((owner, label)), entries.get((control(self.model.features.get(owner, SHARED)), label))
-            found[owner, label] = Target(entry, links[entry.inode.st_ino], earlier, deleted[entry.path], other, self.unreadable.append)
+            found[owner, label] = Target(entry, links[entry.inode.st_ino], earlier, deleted[entry.path], gone.get(entry.gfid), other, self.unreadable.append)
         return found
 
     def take_role(self) -> None:

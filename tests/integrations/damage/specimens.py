@@ -75,6 +75,14 @@ def directory(path: Path) -> Iterator[None]:
     path.chmod(0o2750)
 
 
+def moved(path: Path) -> Iterator[None]:
+    path.mkdir()
+    (first := path.with_name("first")).mkdir()
+    write(first / "file", 100)
+    yield
+    first.rename(path / "second")
+
+
 def linked(path: Path) -> Iterator[None]:
     write(path, 100)
     yield
@@ -116,7 +124,7 @@ def snapshot(path: Path) -> Iterator[None]:
 
 # Each runs in two steps. The damage "revert" restores the state between them, which is also what the snapshot has.
 FEATURES: dict[str, Callable[[Path], Iterator[None]]] = {
-    feature.__name__: feature for feature in [small, large, striped, directory, linked, reserved, symlink, device, pointer, snapshot]
+    feature.__name__: feature for feature in [small, large, striped, directory, moved, linked, reserved, symlink, device, pointer, snapshot]
 }
 
 

@@ -42,8 +42,8 @@ class Testbed(Cluster):
         """`copies` has the server of each copy. The first is the primary of group 0, which has the root directory."""
         super().__init__(program, work, slowdown=1)
         self.copies, self.groups = copies, 2
-        # The servers that run another program.
-        self.older: dict[str, str] = {}
+        # The servers that run another program than commands and mounts do.
+        self.programs: dict[str, str] = {}
         self.victim = self.bricks(0)[copies.index(VICTIM)]
         self.create_network()
         for point in [MOUNT, *map(disk, SERVERS)]:
@@ -53,7 +53,7 @@ class Testbed(Cluster):
         return [f"{server}:{disk(server)}/{group}.{copy}" for copy, server in enumerate(self.copies)]
 
     def spawn_server(self, server: str) -> None:
-        program, self.program = self.program, self.older.get(server, self.program)
+        program, self.program = self.program, self.programs.get(server, self.program)
         try:
             super().spawn_server(server)
         finally:

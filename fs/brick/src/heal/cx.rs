@@ -41,6 +41,8 @@ pub(super) struct State {
     pub unknown_to_seal: BTreeSet<(Gfid, NameEntry)>,
     /// The source's directories that have got names back.
     pub refilled: BTreeSet<Gfid>,
+    /// Some of the source's files that had no name when they were compared.
+    pub nameless: BTreeSet<Gfid>,
     /// The source's directories that are being compared whole, once they are verified.
     pub listed: BTreeMap<Gfid, Evidence>,
 }

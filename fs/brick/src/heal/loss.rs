@@ -12,9 +12,11 @@
 use super::calls::{ExactAttr, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::{Cx, OBJECTS_MAX, lock};
 use super::judge::Permit;
+use super::seals;
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
-use brickraft_vocabulary::fop::{Errno, Gfid, NAME_BYTES_MAX};
+use crate::store::seals::Retention;
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, NAME_BYTES_MAX};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -141,6 +143,28 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
         link(cx, parent, &name, gfid).await?;
     }
     Ok(same_place)
+}
+
+/// Remembers a file of the source that has no name.
+pub(super) fn note_nameless(cx: &Cx, gfid: Gfid) {
+    let mut state = cx.state();
+    if cx.loss == Loss::Restore && state.nameless.len() < OBJECTS_MAX {
+        state.nameless.insert(gfid);
+    }
+}
+
+/// Where the source has lost names, a file that is still without one was created while the target was away. No copy knows its
+/// name, so it is held, and thereby reported.
+pub(super) async fn hold_nameless(cx: &Cx) -> Result<(), Errno> {
+    let nameless = std::mem::take(&mut cx.state().nameless);
+    for gfid in nameless.into_iter().filter(|_| !lock(&cx.restored).is_empty()) {
+        let is_lost = !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named: false }).await?)?.is_empty();
+        if is_lost && cx.stat(cx.source, gfid).await?.is_some_and(|file| file.attr.kind == FileKind::File) {
+            // Without room it stays in the index.
+            let _ = seals::save(cx, cx.source, gfid, &format!("<gfid:{gfid}> (its name is lost)"), Retention::Permanent, u64::MAX).await;
+        }
+    }
+    Ok(())
 }
 
 /// [`heal_entries`], which comes by here.

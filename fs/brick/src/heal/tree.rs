@@ -49,11 +49,23 @@ async fn ensure_chain(cx: &Cx, dir: Gfid) -> Result<bool, Errno> {
         let found = cx.stat(cx.target, at).await?.and_then(|o| o.place);
         if found.as_ref() != Some(&wanted) {
             let Place::At { parent, name } = wanted else { continue };
-            place(cx, at, parent, name).await?;
+            if !is_move_left_to_repair(cx, found, parent).await? {
+                place(cx, at, parent, name).await?;
+            }
         }
         cx.verified(at);
     }
     Ok(true)
+}
+
+/// A move changes the names of two directories, and needs the source's seals of both.
+async fn is_move_left_to_repair(cx: &Cx, from: Option<Place>, to: Gfid) -> Result<bool, Errno> {
+    let Some(Place::At { parent: from, .. }) = from else { return Ok(false) };
+    let mut is_left = false;
+    for dir in BTreeSet::from([from, to]).into_iter().filter(|dir| cx.is_current_at_target(*dir)) {
+        is_left |= is_left_to_repair(cx, dir, &seals::inspect(cx, cx.source, dir, true).await?).await?;
+    }
+    Ok(is_left)
 }
 
 async fn place(cx: &Cx, dir: Gfid, parent: Gfid, name: Bytes) -> Result<(), Errno> {

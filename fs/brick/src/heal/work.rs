@@ -7,7 +7,7 @@ use super::cx::{Cx, lock};
 use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
-use super::loss::restore;
+use super::loss::{hold_nameless, note_nameless, restore};
 use super::proof::{Proof, excuse_unreadable, hold_if_newer, pass_on_damage, remove_unknown_names, verify_size, verify_source};
 use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
@@ -58,6 +58,7 @@ pub(super) async fn run(mut cx: Cx, leg: Option<Leg>) -> Result<(), Errno> {
     for dir in refilled {
         cx.set_aside(dir, seals::renew_names(cx, cx.source, dir).await)?;
     }
+    hold_nameless(cx).await?;
     finish_dirs(cx).await?;
     excuse_unreadable(cx).await;
     Ok(())
@@ -237,6 +238,9 @@ async fn heal_listed(cx: &Cx, bucket: Bucket, span: Span, kinds: Kinds) -> Resul
         let in_source = source.take(gfid);
         let nameless = in_source.as_ref().is_some_and(|o| o.as_ref().is_none_or(has_no_name));
         cx.counts().lost_some |= nameless;
+        if nameless {
+            note_nameless(cx, gfid);
+        }
         let s = in_source.flatten();
         let in_target = target.take(gfid);
         if nameless && in_target.is_none() {
@@ -307,6 +311,9 @@ async fn heal_items(cx: &Cx, items: Vec<(Gfid, HealItem)>, unit: bool) -> Result
     let mut dirs = Vec::new();
     let mut files = Window::new(OBJECTS_IN_FLIGHT_MAX);
     for (((gfid, item), s), t) in items.into_iter().zip(source).zip(target) {
+        if s.as_ref().is_some_and(has_no_name) {
+            note_nameless(cx, gfid);
+        }
         if s.is_none() && t.is_none() {
             cx.remove_later(gfid); // the index may still name it
         } else if s.as_ref().or(t.as_ref()).is_some_and(|o| o.attr.kind == FileKind::Dir) {

@@ -50,7 +50,7 @@ pub struct ClientRequest {
 /// What an operator asks of a group's primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminRequest {
-    /// Heal every brick that is out of sync, now.
+    /// Heal every brick that is out of sync, now. The checkpoint that follows a heal is made even if there is none.
     Heal,
     /// As `Heal`, but compare everything, also on bricks that are in sync.
     HealFull,

@@ -1,6 +1,6 @@
 //! `volume create`, `start`, `stop`, `delete`, `info`, and what a mount asks.
 
-use super::health::{running_bricks, volume_clients, volume_status};
+use super::health::{ask_primaries, running_bricks, volume_clients, volume_status};
 use super::levels::initial_level;
 use super::options::{apply_root_owner, note};
 use super::placement::{REPLICA_MAX, check_placement, new_volume, place_bricks, prepare_bricks, release_bricks};
@@ -12,7 +12,7 @@ use crate::node::security::who_may_mount;
 use crate::protocol::{BrickStatus, ClientStatus, VolumeInfo, VolumeView};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use anyhow::{Context as _, Result, bail, ensure};
-use brickraft_brick::replica::{BrickId, GroupConfig};
+use brickraft_brick::replica::{AdminRequest, BrickId, GroupConfig, GroupInfo};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::level::FormatLevel;
@@ -28,6 +28,8 @@ const START: Duration = Duration::from_secs(8);
 const LATE_NAMED_MAX: usize = 10;
 /// How long `volume stop` waits for the bricks to sync their disks.
 const STOP: Duration = Duration::from_secs(8);
+/// How long it waits before that for the groups' checkpoints. A volume that is being written has changes after each.
+const CHECKPOINT: Duration = Duration::from_secs(3);
 
 pub async fn volume_create(
     cx: &Context,
@@ -127,6 +129,7 @@ async fn late_bricks(cx: &Context, name: &str) -> Option<String> {
 
 pub async fn volume_stop(cx: &Context, name: &str) -> Result<Value> {
     let clients = volume_clients(cx, name).await.unwrap_or_default();
+    let _ = task::timeout(CHECKPOINT, checkpoint(cx, name)).await;
     let stop = |volume: &mut VolumeRecord| {
         ensure!(volume.status == VolumeStatus::Started, "Volume {name} is not in the started state");
         volume.status = VolumeStatus::Stopped;
@@ -137,6 +140,17 @@ pub async fn volume_stop(cx: &Context, name: &str) -> Result<Value> {
     let warning = hosts.map(|hosts| format!("it is mounted on {hosts}: calls fail there until it is started again"));
     let notes: Vec<String> = warning.into_iter().chain(wait_until_closed(cx, &bricks).await).collect();
     Ok(json!({ "warning": note(&notes) }))
+}
+
+/// Empties the journals of the groups that are in sync. At the next start no heal then takes damage for a change that a brick has missed.
+async fn checkpoint(cx: &Context, name: &str) -> Result<()> {
+    let is_pending = |group: &GroupInfo| group.dirty_buckets > 0 && group.config.in_sync.len() == group.config.members.len();
+    let mut report = ask_primaries(cx, name, AdminRequest::Heal).await?;
+    while report.groups.iter().any(is_pending) {
+        task::sleep(Duration::from_millis(20)).await;
+        report = ask_primaries(cx, name, AdminRequest::Info).await?;
+    }
+    Ok(())
 }
 
 /// Waits for those bricks of a stopped volume whose servers answer. Returns a warning if some are still open.

@@ -34,13 +34,14 @@ struct Checkpoint {
 #[derive(Default)]
 pub struct Checkpoints {
     running: Option<Checkpoint>,
-    last_began: Time,
+    /// `None`: the next one is due.
+    last_began: Option<Time>,
     count: u64,
 }
 
 impl Checkpoints {
     pub fn new(now: Time) -> Self {
-        Self { last_began: now, ..Self::default() }
+        Self { last_began: Some(now), ..Self::default() }
     }
 
     pub const fn is_running(&self) -> bool {
@@ -53,7 +54,7 @@ impl Checkpoints {
     }
 
     pub const fn make_due(&mut self) {
-        self.last_began = Time(0);
+        self.last_began = None;
     }
 
     /// `is_quiet`: nothing is being healed, or is suspected to need it.
@@ -72,10 +73,11 @@ impl Checkpoints {
             return;
         }
         let interval = cx.timing.checkpoint / if cx.journal.is_long() { 12 } else { 1 };
-        if !all_in_sync(cx) || !is_quiet || now.since(self.last_began) < interval || cx.journal.is_empty(cx.store.dirty()) {
+        let is_due = self.last_began.is_none_or(|last| now.since(last) >= interval);
+        if !all_in_sync(cx) || !is_quiet || !is_due || cx.journal.is_empty(cx.store.dirty()) {
             return;
         }
-        (self.last_began, self.count) = (now, self.count + 1);
+        (self.last_began, self.count) = (Some(now), self.count + 1);
         let mark = epoch << 24 | self.count;
         cx.journal.begin_group_checkpoint(mark, pipeline.unfinished());
         self.running = Some(Checkpoint { mark, waiting: cx.group.in_sync.iter().copied().collect(), began: now, sent: now });

@@ -1,5 +1,6 @@
 //! Finds this brick's damaged files by reading them in the background ([`Patrol`]), and reports them.
 
+use super::undecided::{NAMED_MAX, report_unnamed};
 use crate::checksums::HealExecutor;
 use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::repair_call::RepairCall;
@@ -22,8 +23,6 @@ const AWAY: Duration = Duration::from_secs(5);
 const PREFETCH_PAUSE: Duration = Duration::from_millis(5);
 /// The scrub pauses while more regions than this wait for their comparison.
 const BACKLOG_MAX: usize = 1024;
-/// Damaged files that are reported by their paths at one time. The others are only counted.
-const NAMED_MAX: usize = 16;
 
 pub struct Integrity {
     patrol: Patrol,
@@ -33,6 +32,8 @@ pub struct Integrity {
     pub suspects: Vec<Gfid>,
     /// At the primary: the paths of files with blocks that no copy in sync has.
     lost: BTreeMap<Gfid, String>,
+    /// How many there are, with those that are not named.
+    lost_count: usize,
     /// Damaged files that were removed, and are only kept in case they are open. They are not reported.
     unlinked: BTreeSet<Gfid>,
     /// The store's last reports of files that it has set aside.
@@ -51,6 +52,7 @@ impl Integrity {
             prefetch: None,
             suspects: Vec::new(),
             lost: BTreeMap::new(),
+            lost_count: 0,
             unlinked: BTreeSet::new(),
             set_aside: Vec::new(),
             earlier_errors: errors,
@@ -78,7 +80,7 @@ impl Integrity {
 
     /// The number of damaged files, and the reports that hold as long as their cause.
     pub fn status(&self, cx: &Cx) -> (u64, Vec<String>) {
-        let lost = self.lost.values().map(|path| format!("{NO_GOOD_COPY}: {path}"));
+        let lost = self.lost.values().map(|path| format!("{NO_GOOD_COPY}: {path}")).chain(report_unnamed(self.lost_count));
         let errors = Some(self.total_errors(cx.checksums.suspects.errors())).filter(|errors| *errors > 0);
         let errors = errors.map(|errors| format!("checksum errors on brick {:016x} since it was created: {errors}", cx.brick));
         let damaged = self.patrol.rotten() + cx.checksums.suspects.damaged_files().difference(&self.unlinked).count();
@@ -162,6 +164,7 @@ impl Integrity {
             .collect();
         damaged.retain(|gfid| !self.unlinked.contains(gfid));
         damaged.retain(|gfid| cx.role == Role::Primary && (cx.group.in_sync.len() == 1 || cx.checksums.suspects.is_lost(*gfid)));
+        self.lost_count = damaged.len();
         let mut known = std::mem::take(&mut self.lost);
         let named = |gfid| (gfid, known.remove(&gfid).unwrap_or_else(|| paths(cx, &[gfid]).concat()));
         self.lost = damaged.into_iter().take(NAMED_MAX).map(named).collect();

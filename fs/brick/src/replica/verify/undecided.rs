@@ -13,11 +13,17 @@ use std::time::Duration;
 
 /// Beyond this number the list starts over.
 const OBJECTS_MAX: usize = 1 << 16;
-/// Objects that are reported by their paths.
-const NAMED_MAX: usize = 16;
+/// Objects that are reported by their paths at one time. The others are only counted.
+pub const NAMED_MAX: usize = 16;
 
 /// For so long an object that was found intact starts no other repair. A foreign file with its gfid would do that for ever.
 const INTACT_FOR: Duration = Duration::from_secs(2);
+
+/// The line that follows the paths, if `count` objects are too many to name.
+pub fn report_unnamed(count: usize) -> Option<String> {
+    (count > NAMED_MAX)
+        .then(|| format!("{NO_GOOD_COPY}: {} more, which are named as the others are removed or repaired", count - NAMED_MAX))
+}
 
 #[derive(Default)]
 pub struct Undecided {
@@ -131,11 +137,12 @@ impl Undecided {
     }
 
     pub fn reports(&self) -> impl Iterator<Item = String> {
-        self.named.iter().map(|(gfid, path)| match self.objects.get(gfid) {
+        let named = self.named.iter().map(|(gfid, path)| match self.objects.get(gfid) {
             Some(Outcome::Unverified) => format!("{NO_GOOD_COPY}{OF_METADATA}: {path}"),
             Some(Outcome::AwaitsCopy | Outcome::AwaitsNames) => format!("{NO_GOOD_COPY}{IN_SYNC}: {path}"),
             Some(Outcome::LacksRoom { .. }) => format!("{NO_GOOD_COPY}{ON_FULL_DISK}: {path}"),
             _ => format!("{NO_GOOD_COPY}: {path}"),
-        })
+        });
+        named.chain(report_unnamed(self.objects.len()))
     }
 }

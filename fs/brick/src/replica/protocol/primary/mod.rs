@@ -295,7 +295,10 @@ impl Primary {
     pub fn on_admin(&mut self, cx: &mut Cx, request: AdminRequest) {
         match request {
             AdminRequest::Mend(gfid) => self.scrubs.note_rotten(cx, gfid),
-            AdminRequest::Heal => self.joins.retry_now(cx.now),
+            AdminRequest::Heal => {
+                self.joins.retry_now(cx.now);
+                self.checkpoints.make_due();
+            }
             AdminRequest::HealFull => self.joins.request_full_heal(&cx.group),
             AdminRequest::Info | AdminRequest::Scrub => {}
         }
