@@ -18,6 +18,7 @@ from targets import SHARED, objects, walk
 from testbed import MOUNT, VICTIM, Testbed, Unmountable, directory
 
 USES = ["read", "change", "heal", "scrub", "rebalance"]
+AT_FIRST = "at first"
 Copy = dict[str, dict[str, object]]
 
 
@@ -40,11 +41,12 @@ def changed(before: Copy, after: Copy) -> Iterator[tuple[str, str]]:
 
 
 class Checks:
-    def __init__(self, bed: Testbed, model: Model, damaged: set[str], is_decidable: bool, must_drain: bool = False) -> None:
+    def __init__(self, bed: Testbed, model: Model, damaged: set[str], is_decidable: bool, must_drain: bool = False, is_sealed: bool = True) -> None:
         """Call this before the damage. Unless `is_decidable`, the `damaged` specimens may answer EIO."""
         self.bed, self.model, self.damaged, self.is_decidable = bed, model, damaged, is_decidable
         # Whether a heal without damage can prove its deletions, and so keeps nothing aside.
         self.must_drain = must_drain
+        self.is_sealed = is_sealed
         self.good = {brick: read_copy(brick) for brick in bed.bricks(0) if brick != bed.victim}
         # Specimens whose content is unknown, because a change has failed.
         self.unknown: set[str] = set()
@@ -52,12 +54,17 @@ class Checks:
     def allows_eio(self, owner: str) -> bool:
         return not self.is_decidable and bool({owner, SHARED} & self.damaged)
 
-    def read(self, when: str, skipped: frozenset[str] = frozenset()) -> Iterator[Violation]:
+    def read(self, when: str, skipped: frozenset[str] = frozenset(), reported: frozenset[str] = frozenset()) -> Iterator[Violation]:
+        """Where no copy wins, the `reported` specimens may have the primary's attributes and names. Their data must not be wrong."""
         trees = [it for it in self.model.expected() if it[0] not in skipped | self.unknown]
         with self.bed.mounted(), ThreadPoolExecutor(8) as pool:
             results = [(owner, pool.submit(list, differences(top, tree, self.allows_eio(owner)))) for owner, top, tree in trees]
             for owner, result in results:
-                yield from (Violation(owner, kind, f"{when}, {detail}") for kind, detail in result.result())
+                is_excused = self.allows_eio(owner) and owner in reported
+                # Without a seal, only a scrub compares all attributes.
+                is_excused |= not self.is_sealed and when == AT_FIRST and bool({owner, SHARED} & self.damaged)
+                found = [it for it in result.result() if not is_excused or (it[0] == "wrong" and it[1].startswith("data "))]
+                yield from (Violation(owner, kind, f"{when}, {detail}") for kind, detail in found)
 
     def change(self) -> Iterator[Violation]:
         with self.bed.mounted():
@@ -76,10 +83,16 @@ class Checks:
         if done.returncode and self.bed.status()["verdict"]["state"] == "well" and not self.bed.alarms():
             yield Violation(SHARED, "stuck", f"{command} fails while status is WELL: {done.stderr}")
 
+    def boot_absent(self) -> None:
+        if away := set(self.bed.copies) - set(self.bed.servers):
+            self.bed.boot(*away)
+            self.bed.settle()
+
     def use(self, use: str) -> Iterator[Violation]:
         if use == "change":
             yield from self.change()
         elif use == "heal" and self.good:
+            self.boot_absent()
             yield from self.job("heal", "full")
         elif use == "scrub":
             yield from self.job("scrub")
@@ -88,7 +101,7 @@ class Checks:
             self.bed.groups += 1
             self.bed.settle()
             yield from self.job("rebalance", "start")
-        yield from self.read("at first")
+        yield from self.read(AT_FIRST)
 
     def reported(self) -> frozenset[str]:
         """The owners whose lasting damage `status` admits. A report about one specimen does not excuse another."""
@@ -100,6 +113,8 @@ class Checks:
             print(f"  the repair is not checked, since status reports: {', '.join(sorted(findings))}", flush=True)
             return frozenset([SHARED, *self.model.labels.buckets.values()])
         text = str(status).replace("-", "")
+        if "more, which are named" in text and not self.is_decidable:
+            return frozenset(self.damaged)
         return frozenset(owner for gfid, (owner, _) in self.model.labels.known.items() if owner != SHARED and (gfid in text or owner in text))
 
     def compare_copies(self, has_changed: bool, reported: frozenset[str]) -> Iterator[Violation]:
@@ -108,7 +123,10 @@ class Checks:
             for path, how in changed(before, after := read_copy(brick)):
                 owner, label = self.model.labels.of(path)
                 # A brick that was away catches up with the notes.
-                if not has_changed and not path.endswith("/new.note" if how == "is extra" else "/old.note"):
+                is_note = path.endswith("/new.note" if how == "is extra" else "/old.note")
+                # Where no copy wins, the heal holds the stale copy's attributes and passes the damaged seal on.
+                is_held = self.allows_eio(owner) and owner in reported and how.startswith("differs") and "content" not in how
+                if not (has_changed or is_note or is_held):
                     yield Violation(owner, "spread", f"{label} {how} on a good brick")
             for path, how in changed(after, victim):
                 owner, label = self.model.labels.of(path)
@@ -117,9 +135,7 @@ class Checks:
 
     def after_use(self, use: str) -> Iterator[Violation]:
         bed = self.bed
-        if away := set(bed.copies) - set(bed.servers):
-            bed.boot(*away)
-            self.bed.settle()
+        self.boot_absent()
         yield from self.job("scrub")
         if self.is_decidable and SHARED not in self.damaged:
             bed.settle()
@@ -133,7 +149,7 @@ class Checks:
         yield from self.compare_copies(use in ("change", "rebalance"), reported := self.reported())
         # Otherwise the copies are equal, and one of them speaks for all.
         if reported or not self.good:
-            yield from self.read("after a scrub")
+            yield from self.read("after a scrub", reported=reported)
         if self.good and SHARED not in reported:
             others = [brick for group in range(bed.groups) for brick in bed.bricks(group) if not brick.startswith(f"{VICTIM}:")]
             bed.volume("remove-brick", "replica", 1, *others, "force")

@@ -196,7 +196,7 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
     if any(case.damage == "unreadable" for case in cases):
         # It may take fsck to bring the brick back.
         damaged.add(SHARED)
-    checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=scenario.level >= SEALED_LEVEL)
+    checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=(is_sealed := scenario.level >= SEALED_LEVEL), is_sealed=is_sealed)
     with run.moment():
         targets = run.targets()
         for case, owner in owners.items():

@@ -380,7 +380,7 @@ impl<S: Disk> ReplicaCore<S> {
     pub fn look(&mut self, fop: &Fop) -> Option<FopResult> {
         let RoleState::Primary(primary) = &mut self.parts.role else { return None };
 
-        (primary.is_serving() && !is_change(fop)).then(|| primary.query_verified(&mut self.cx, fop))?
+        (primary.is_serving() && !is_change(fop)).then(|| primary.query_verified(&mut self.cx, fop, false))?
     }
 
     /// `None` unless this brick is the primary.

@@ -54,7 +54,9 @@ impl LocalService for BrickService {
                 Ask::BrickLeave { brick } => value(bricks.run(brick, async |server| server.step_down().await).await.unwrap_or(false)),
                 Ask::BrickAdmin { brick, request } => {
                     let info = bricks.run(brick, async move |server| server.admin(request).await).await;
-                    value(info.flatten().context("the brick is not running on this server")?)
+                    let mut info = info.flatten().context("the brick is not running on this server")?;
+                    bricks.get(brick).inspect(|brick| brick.lost_paths().complete(&mut info.damage));
+                    value(info)
                 }
                 Ask::BrickClients { volume } => value(self.clients.list(&volume)),
                 Ask::BrickDetail { volume } => value(brick_detail(bricks, &volume).await),

@@ -4,8 +4,8 @@ use crate::replica::Cx;
 use crate::store::BucketSet;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::listing::PAGE_BYTES;
-use brickraft_vocabulary::snapshot::Cut;
-use brickraft_vocabulary::snapshot::layout::{object_of, parse_cut_name, past_dir};
+use brickraft_vocabulary::snapshot::layout::{object_of, parse_cut_name, past_dir, past_name};
+use brickraft_vocabulary::snapshot::{Cut, record};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub struct CutIndex {
@@ -41,6 +41,13 @@ impl CutIndex {
 
     pub fn cuts(&mut self, cx: &mut Cx, bucket: Bucket) -> Result<&[Cut], Errno> {
         if !self.is_known(bucket) {
+            // Without a second brick to confirm it, a directory that has lost its gfid would look like a bucket without changes.
+            // The lookup also restores a lost index entry.
+            if cx.group.in_sync.len() == 1
+                && cx.store.heal_lookup(Gfid::FAR, &past_name(bucket))?.is_some_and(|entry| entry.gfid != past_dir(bucket))
+            {
+                return Err(record::DAMAGED);
+            }
             let cuts = list_cuts(cx, past_dir(bucket))?;
             self.cuts.extend((!cuts.is_empty() || cx.attr(past_dir(bucket)).is_ok()).then_some((bucket, cuts)));
             self.unknown.remove(bucket);

@@ -119,7 +119,7 @@ impl SnapshotView<'_> {
 
     /// Asks this brick's disk. Damage ends the tenure, so that the job starts again after the repair.
     pub fn query(&mut self, fop: &Fop) -> FopResult {
-        self.primary.query_verified(self.cx, fop).unwrap_or_else(|| {
+        self.primary.query_verified(self.cx, fop, true).unwrap_or_else(|| {
             self.primary.guards.snapshots.generation += 1;
             Err(Errno::ESTALE)
         })

@@ -38,13 +38,15 @@ pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop, checks_names: bool) -> Vec<
 
 impl Primary {
     /// Asks this brick's disk outside the order. `None`: that has met damage, which is being repaired.
-    pub fn query_verified(&mut self, cx: &mut Cx, fop: &Fop) -> Option<FopResult> {
+    /// `checks_absence`: a failed lookup is verified by its directory's seal, as any lookup among versions is.
+    pub fn query_verified(&mut self, cx: &mut Cx, fop: &Fop, checks_absence: bool) -> Option<FopResult> {
         if named_objects(fop).any(|gfid| self.repairs.is_suspect(gfid)) {
             return None;
         }
         cx.take_broken_seals();
         let mut result = cx.store.query(fop);
-        let checks_names = matches!(fop, Fop::Lookup { .. }) && names_hidden(fop) && !self.confirmer.hints.never_existed(fop);
+        let needs_check = names_hidden(fop) || (checks_absence && matches!(result, Err(Errno::ENOENT)));
+        let checks_names = matches!(fop, Fop::Lookup { .. }) && needs_check && !self.confirmer.hints.never_existed(fop);
         let mut broken = [broken_entries(cx, fop, checks_names), broken_objects(cx, fop, &[])].concat();
         broken.retain(|gfid| self.repairs.undecided.is_worth_repairing(*gfid));
         if !broken.is_empty() && self.repairs.has_room() {

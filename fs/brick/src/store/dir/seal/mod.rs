@@ -28,7 +28,7 @@ fn inspect(index: &mut Index, gfid: Gfid, lists: bool) -> Res<Evidence> {
     let read = |index: &mut Index| index.find(gfid).and_then(|(obj, stat)| Ok((Record::read(obj.at(index.private()))?, obj, stat)));
     let (record, obj, stat) = match read(index) {
         Ok(found) if found.0.as_ref().is_some_and(|record| record.gfid == gfid) => found,
-        _ if index.sealer.is_on && !gfid.is_top() => reindex::restore_gfid(index, gfid).and_then(|()| read(index))?,
+        _ if !gfid.is_top() => reindex::restore_gfid(index, gfid).and_then(|()| read(index))?,
         found => found?,
     };
     let digests = digests::compute(gfid, obj.at(index.private()), &stat, true)?;

@@ -62,14 +62,14 @@ pub fn restore_confirmed(index: &mut Index, parent: Gfid, name: &[u8], gfid: Gfi
         Some(claimed) if claimed == gfid && repair::stat(index, gfid).err() == Some(Errno::ENOENT) => {
             enter(index, (parent, &dir, &path), gfid, sys::is_dir(&stat))?
         }
-        None if is_indexed && !index.sealer.is_on => Record { gfid, seal: None, header: None }.write(at)?,
+        _ if claimed != Some(gfid) && is_indexed && !index.sealer.is_on => Record { gfid, seal: None, header: None }.write(at)?,
         _ => return Ok(false),
     }
     Ok(true)
 }
 
 /// For an index entry whose object lacks that gfid. `ESTALE`: it was the entry that was wrong, and it is gone. Otherwise the object
-/// gets its gfid back, with a broken seal.
+/// gets its gfid back, with a broken seal where there are seals.
 pub fn restore_gfid(index: &mut Index, gfid: Gfid) -> Res<()> {
     let (dir, path, is_dir) = match if_any(index.leaf(gfid))? {
         Some((path, _)) => (index.private().clone(), path, false),
@@ -77,12 +77,13 @@ pub fn restore_gfid(index: &mut Index, gfid: Gfid) -> Res<()> {
     };
     let at = At::Path(&dir, &path);
     let (claimed, stat) = (at.gfid()?, at.stat()?);
-    if sys::is_dir(&stat) != is_dir || claimed == Some(gfid) {
+    // Without seals, nothing would show later that a directory without a gfid was made by hand.
+    if sys::is_dir(&stat) != is_dir || claimed == Some(gfid) || (is_dir && claimed.is_none() && !index.sealer.is_on) {
         return Ok(());
     }
     let owner = claimed.map(|other| if_any(index.find(other))).transpose()?.flatten().map(|(_, other)| sys::is_same_inode(&other, &stat));
     match (owner, sealed_gfid(at)?) {
-        (Some(false), _) | (None, None) => return Record { gfid, seal: Some(BROKEN), header: None }.write(at),
+        (Some(false), _) | (None, None) => return Record { gfid, seal: index.sealer.is_on.then_some(BROKEN), header: None }.write(at),
         // Another directory has taken its name.
         _ if is_dir => return Ok(()),
         (Some(true), _) => sys::unlink(&dir, &path)?,
