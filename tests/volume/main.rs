@@ -30,6 +30,7 @@ mod racks;
 mod recovery;
 mod refusals;
 mod replace;
+mod restart_damage;
 mod restore;
 mod scale;
 mod snapshot_admin;

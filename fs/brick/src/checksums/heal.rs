@@ -61,6 +61,9 @@ impl HealExecutor<'_> {
     }
 
     fn chunk_sums(&mut self, gfid: Gfid, range: (u64, u64)) -> HealResult {
+        if let Ok((file, suspects)) = self.checksums.file(self.store, gfid) {
+            note_wrong_size(&file, suspects);
+        }
         let next_data = |this: &mut Self, at| {
             Ok(this.checksums.file(this.store, gfid)?.0.next_block(at / BLOCK_BYTES)?.map(|block| block * BLOCK_BYTES))
         };

@@ -1,6 +1,6 @@
 //! Repairs the blocks of a file from another copy. The copy that matches a checksum wins, whichever brick is the primary.
 
-use super::calls::{HealCall, ObjectInfo};
+use super::calls::{CHUNK_BYTES, HealCall, ObjectInfo};
 use super::cx::Cx;
 use super::judge::{Candidate, Integrity, Permit, Standing, Verdict, judge};
 use super::loss::Loss;
@@ -301,6 +301,8 @@ pub(super) async fn copy_file(
     // Bytes beyond the recorded size are removed only if the target confirms it.
     if let Some(recorded) = wrong_size.filter(|recorded| *recorded > size || target.is_some_and(|target| target.attr.size == *recorded)) {
         copies.fix(0, Fix::Resize(recorded)).await?;
+    } else if wrong_size.is_some() && cx.loss != Loss::Ignore && target.is_none_or(|target| target.attr.size != size) {
+        cx.state().unconfirmed_sizes.insert(gfid);
     }
     if wrong_size.is_some() || size != source.attr.size {
         ranges.push((source.attr.size.min(wrong_size.unwrap_or(size)), u64::MAX));
@@ -308,7 +310,11 @@ pub(super) async fn copy_file(
     }
     if let Some(target) = target.filter(|_| cx.restart.is_some()) {
         let mut has_rest = false;
-        for &(start, end) in ranges.iter().filter(|(start, _)| *start < target.attr.size) {
+        // The copier compares whole chunks.
+        let chunks = ranges
+            .iter()
+            .map(|(start, end)| (start / CHUNK_BYTES * CHUNK_BYTES, end.checked_next_multiple_of(CHUNK_BYTES).unwrap_or(u64::MAX)));
+        for (start, end) in chunks.filter(|(start, _)| *start < target.attr.size) {
             has_rest |= copies.resolve_doubt(blocks_of(start, end.min(target.attr.size) - start)).await?;
         }
         if has_rest {

@@ -4,12 +4,12 @@ use super::calls::{CHUNK_BYTES, HealCall, ObjectInfo};
 use super::cx::{Cx, lock};
 use super::healer::{Direction, HealItem, HealPlan};
 use super::judge::{Candidate, Integrity, Standing, Verdict};
-use super::proof::pass_on_damage;
+use super::proof::mark_unreadable;
 use super::seals::{self, inspect, inspect_fully};
 use super::task::{Task, Work};
 use super::wire::{self, Side, Wire};
 use crate::checksums::calls::{BlockCall, Report};
-use crate::store::seals::{Digests, Evidence, Retention, SealCall};
+use crate::store::seals::{Evidence, Retention, SealCall};
 use brickraft_copy::content::{ContentSum, UNREADABLE};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use bytes::Bytes;
@@ -190,10 +190,7 @@ impl CopyStep {
 
     /// Breaks the seal of the other brick's copy, so that it cannot be read.
     pub fn mark_unreadable(gfid: Gfid) -> Self {
-        Self::new(Direction::Push, async move |cx: Cx| {
-            let digests = inspect(&cx, cx.target, gfid, false).await?.digests;
-            pass_on_damage(&cx, gfid, Digests { identity: 0, ..digests }).await
-        })
+        Self::new(Direction::Push, async move |cx: Cx| mark_unreadable(&cx, cx.target, gfid).await)
     }
 
     pub const fn finished(&self) -> Option<Result<(), Errno>> {

@@ -41,6 +41,10 @@ pub(super) struct State {
     pub unknown_to_seal: BTreeSet<(Gfid, NameEntry)>,
     /// The source's directories that have got names back.
     pub refilled: BTreeSet<Gfid>,
+    /// The source's directories whose names were copied although they contradict their seals.
+    pub unbalanced: BTreeSet<Gfid>,
+    /// Its files that are being copied although they are longer than recorded.
+    pub unconfirmed_sizes: BTreeSet<Gfid>,
     /// Some of the source's files that had no name when they were compared.
     pub nameless: BTreeSet<Gfid>,
     /// The source's directories that are being compared whole, once they are verified.

@@ -5,6 +5,7 @@ use super::cx::{Cx, lock};
 use super::judge::{Candidate, Integrity, Permit, Standing, judge};
 use super::loss::{Loss, refuse};
 use super::seals::{self, inspect, inspect_fully, integrity};
+use super::wire::Side;
 use crate::store::seals::{Digests, Evidence, Retention, Seal, SealCall, SealReturn, name_hash};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 
@@ -148,6 +149,26 @@ pub(super) async fn hold_briefly(cx: &Cx, gfid: Gfid) {
 pub(super) async fn pass_on_damage(cx: &Cx, gfid: Gfid, digests: Digests) -> Result<(), Errno> {
     let found = inspect(cx, cx.target, gfid, false).await?;
     seals::replace(cx, cx.target, gfid, &found, Seal { digests: Some(digests), ..found.recorded() }).await.map(drop)
+}
+
+/// Breaks the seal of one side's copy, so that it cannot be read.
+pub(super) async fn mark_unreadable(cx: &Cx, side: Side, gfid: Gfid) -> Result<(), Errno> {
+    let found = inspect(cx, side, gfid, false).await?;
+    let digests = Some(Digests { identity: 0, ..found.digests });
+    seals::replace(cx, side, gfid, &found, Seal { digests, ..found.recorded() }).await.map(drop)
+}
+
+/// By how much the source's names contradict their seal, if they do.
+pub(super) async fn imbalance(cx: &Cx, dir: Gfid) -> Result<Option<u64>, Errno> {
+    Ok(inspect_fully(cx, cx.source, dir, true).await?.imbalance().filter(|sum| *sum != 0))
+}
+
+/// As [`pass_on_damage`], for a directory whose names the target has got from the source. Otherwise that copy would win the next repair.
+pub(super) async fn pass_on_imbalance(cx: &Cx, dir: Gfid) -> Result<(), Errno> {
+    let Some(imbalance) = imbalance(cx, dir).await? else { return Ok(()) };
+    let found = inspect_fully(cx, cx.target, dir, true).await?;
+    cx.note_damaged(dir);
+    seals::replace(cx, cx.target, dir, &found, Seal { names: found.names.map(|sum| sum ^ imbalance), ..found.recorded() }).await.map(drop)
 }
 
 /// The indexes of the hashes whose XOR is `sum`: any of a few, or else one or all.

@@ -7,8 +7,11 @@ use super::cx::{Cx, lock};
 use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
-use super::loss::{hold_nameless, note_nameless, restore};
-use super::proof::{Proof, excuse_unreadable, hold_if_newer, pass_on_damage, remove_unknown_names, verify_size, verify_source};
+use super::loss::{Loss, hold_nameless, note_nameless, restore};
+use super::proof::{
+    Proof, excuse_unreadable, hold_if_newer, imbalance, mark_unreadable, pass_on_damage, pass_on_imbalance, remove_unknown_names,
+    verify_size, verify_source,
+};
 use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
@@ -57,6 +60,10 @@ pub(super) async fn run(mut cx: Cx, leg: Option<Leg>) -> Result<(), Errno> {
     let refilled = std::mem::take(&mut cx.state().refilled);
     for dir in refilled {
         cx.set_aside(dir, seals::renew_names(cx, cx.source, dir).await)?;
+    }
+    let unbalanced = std::mem::take(&mut cx.state().unbalanced);
+    for dir in unbalanced {
+        cx.set_aside(dir, pass_on_imbalance(cx, dir).await)?;
     }
     hold_nameless(cx).await?;
     finish_dirs(cx).await?;
@@ -375,6 +382,11 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
             hold_if_newer(cx, &source.attr, &target.attr, &item.data).await;
         }
         copy_verified(cx, permit, &source, target.as_ref(), &item.data).await?;
+        if cx.state().unconfirmed_sizes.remove(&gfid) {
+            cx.note_damaged(gfid);
+            mark_unreadable(cx, cx.source, gfid).await?;
+            return mark_unreadable(cx, cx.target, gfid).await;
+        }
     }
     if let Some(digests) = damage { pass_on_damage(cx, gfid, digests).await } else { Ok(()) }
 }
@@ -392,6 +404,10 @@ async fn heal_dir(cx: &Cx, gfid: Gfid, target: Option<&ObjectInfo>, item: &HealI
         heal_entries(cx, gfid, item.merge && target.is_some()).await?;
         if target.is_some() && !cx.is_repair && cx.state().touched.contains(&gfid) {
             seals::renew_names(cx, cx.target, gfid).await?;
+        }
+        let is_copied = cx.loss != Loss::Ignore && !cx.is_current_at_target(gfid) && cx.state().touched.contains(&gfid);
+        if is_copied && imbalance(cx, gfid).await?.is_some() {
+            cx.state().unbalanced.insert(gfid);
         }
     } else if let Some(names) = names {
         heal_names(cx, gfid, &names).await?;

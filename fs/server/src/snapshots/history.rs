@@ -74,7 +74,9 @@ impl History<'_> {
 
     pub async fn live(&self) -> Res<Object> {
         let Self { job, gfid } = *self;
-        let Some(Reply::Attr(mut attr)) = job.look(Fop::GetAttr { gfid }).await? else { return Err(error(Errno::ENOENT)) };
+        let Some(Reply::Attr(mut attr)) = job.look(Fop::GetAttr { gfid }).await? else {
+            return job.confirm_absent(gfid).await.and(Err(error(Errno::ENOENT)));
+        };
         // The core repairs such a file. If it cannot, the file must still be removable.
         if attr.kind == FileKind::File
             && job.view(|view| Ok(view.has_wrong_size(gfid)))?
@@ -132,7 +134,11 @@ impl<'a> Names<'a> {
         let History { job, gfid } = history;
         // A restore creates a directory again under its old gfid. Its names are not those of the earlier one.
         let versions = history.records(cut..Cut::LIVE).await?.into_iter().filter(|(_, object)| object.label.born < cut);
-        let live = except(Errno::ENOENT, job.view(|view| view.label(gfid)))?.filter(|label| label.born < cut).map(|_| (Cut::LIVE, gfid));
+        let label = except(Errno::ENOENT, job.view(|view| view.label(gfid)))?;
+        if label.is_none() {
+            job.confirm_absent(gfid).await?;
+        }
+        let live = label.filter(|label| label.born < cut).map(|_| (Cut::LIVE, gfid));
         Ok(Self { job, sources: versions.map(|(version, _)| (version.cut, version.names_dir())).chain(live).collect() })
     }
 

@@ -108,6 +108,14 @@ impl Job {
         Ok(())
     }
 
+    /// This disk lacks an object. The core asks a second brick, and if that has it, the job must start again.
+    pub async fn confirm_absent(&self, gfid: Gfid) -> Res {
+        let query = Fop::GetAttr { gfid };
+        let is_found = self.view(|view| Ok(view.may_have_lost(&query)))?
+            && matches!(Box::pin(self.call(query)).await, Ok(_) | Err(ReplicaError::Busy));
+        if is_found { Err(ReplicaError::Busy) } else { Ok(()) }
+    }
+
     pub async fn exists(&self, gfid: Gfid) -> Res<bool> {
         Ok(self.look(Fop::GetAttr { gfid }).await?.is_some())
     }

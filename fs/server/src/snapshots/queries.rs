@@ -76,6 +76,9 @@ impl Reader<'_> {
             return Err(error(Errno::EREMCHG));
         }
         job.confirm(gfid.bucket()).await?;
+        if !matches!(query, Query::Snapshots(_)) && job.view(|view| view.has_lost_versions(gfid.bucket()))? {
+            return Err(error(Errno::EIO));
+        }
         let diff = |cuts: &Range<Cut>| Diff { job, cuts: cuts.clone() };
         let (is_restricted, mut payload) = (self.admission.scope().is_some() || self.admission.squashes(), Bytes::new());
         let (cuts, answer) = match *query {

@@ -1,6 +1,6 @@
 //! Finds this brick's damaged files by reading them in the background ([`Patrol`]), and reports them.
 
-use super::undecided::{NAMED_MAX, report_unnamed};
+use super::undecided::{NAMED_MAX, PATHS_VALID_FOR, report_unnamed};
 use crate::checksums::HealExecutor;
 use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::repair_call::RepairCall;
@@ -32,6 +32,7 @@ pub struct Integrity {
     pub suspects: Vec<Gfid>,
     /// At the primary: the paths of files with blocks that no copy in sync has.
     lost: BTreeMap<Gfid, String>,
+    named_at: Time,
     /// How many there are, with those that are not named.
     lost_count: usize,
     /// Damaged files that were removed, and are only kept in case they are open. They are not reported.
@@ -52,6 +53,7 @@ impl Integrity {
             prefetch: None,
             suspects: Vec::new(),
             lost: BTreeMap::new(),
+            named_at: cx.now,
             lost_count: 0,
             unlinked: BTreeSet::new(),
             set_aside: Vec::new(),
@@ -165,9 +167,10 @@ impl Integrity {
         damaged.retain(|gfid| !self.unlinked.contains(gfid));
         damaged.retain(|gfid| cx.role == Role::Primary && (cx.group.in_sync.len() == 1 || cx.checksums.suspects.is_lost(*gfid)));
         self.lost_count = damaged.len();
-        let mut known = std::mem::take(&mut self.lost);
-        let named = |gfid| (gfid, known.remove(&gfid).unwrap_or_else(|| paths(cx, &[gfid]).concat()));
-        self.lost = damaged.into_iter().take(NAMED_MAX).map(named).collect();
+        let named: Vec<_> = damaged.into_iter().take(NAMED_MAX).collect();
+        if cx.now.since(self.named_at) >= PATHS_VALID_FOR || !self.lost.keys().eq(&named) {
+            (self.lost, self.named_at) = (named.iter().copied().zip(paths(cx, &named)).collect(), cx.now);
+        }
         for gfid in self.patrol.rotten_files() {
             if matches!(cx.store.heal_signature(gfid), Ok(None) | Err(Errno::ENOENT)) {
                 self.patrol.remove_rotten(&mut cx.store, gfid);

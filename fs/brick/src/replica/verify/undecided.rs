@@ -1,8 +1,8 @@
 //! The objects of which no copy in sync is known to be right. They are judged again by the next scrub, or when the bricks change.
 
 use super::arbitration::Outcome;
+use crate::replica::Cx;
 use crate::replica::paths::paths;
-use crate::replica::{Cx, is_hidden_xattr};
 use crate::store::NO_GOOD_COPY;
 use crate::store::no_good_copy::{IN_SYNC, OF_METADATA, ON_FULL_DISK};
 use crate::touches::named_objects;
@@ -15,6 +15,9 @@ use std::time::Duration;
 const OBJECTS_MAX: usize = 1 << 16;
 /// Objects that are reported by their paths at one time. The others are only counted.
 pub const NAMED_MAX: usize = 16;
+
+/// After this time a reported path is looked up again. A good file may have taken the name.
+pub const PATHS_VALID_FOR: Duration = Duration::from_secs(1);
 
 /// For so long an object that was found intact starts no other repair. A foreign file with its gfid would do that for ever.
 const INTACT_FOR: Duration = Duration::from_secs(2);
@@ -29,8 +32,9 @@ pub fn report_unnamed(count: usize) -> Option<String> {
 pub struct Undecided {
     objects: BTreeMap<Gfid, Outcome>,
     named: BTreeMap<Gfid, String>,
+    named_at: Time,
     intact: BTreeMap<Gfid, Time>,
-    /// Objects in doubt whose attributes a user has set since. They count as right from their next arbitration on.
+    /// Objects in doubt whose mode or owner a user has set since. They count as right from their next arbitration on.
     acknowledged: BTreeSet<Gfid>,
 }
 
@@ -62,6 +66,10 @@ impl Undecided {
             self.objects.remove(gfid);
         }
         self.named.retain(|gfid, _| self.objects.contains_key(gfid));
+        if cx.now.since(self.named_at) >= PATHS_VALID_FOR {
+            let gfids: Vec<_> = self.named.keys().copied().collect();
+            (self.named, self.named_at) = (gfids.iter().copied().zip(paths(cx, &gfids)).collect(), cx.now);
+        }
         let next = self.objects.keys().find(|gfid| !self.named.contains_key(gfid)).filter(|_| self.named.len() < NAMED_MAX);
         self.named.extend(next.map(|gfid| (*gfid, paths(cx, &[*gfid]).concat())));
     }
@@ -72,14 +80,9 @@ impl Undecided {
     }
 
     pub fn note_change(&mut self, fop: &Fop) {
-        let (Fop::SetAttr { gfid, set: SetAttr { mode: Some(_), .. } | SetAttr { uid: Some(_), .. } }
-        | Fop::SetXattr { gfid, .. }
-        | Fop::RemoveXattr { gfid, .. }) = *fop
-        else {
-            return;
-        };
-        let is_by_user = !matches!(fop, Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. } if is_hidden_xattr(name));
-        self.acknowledged.extend((is_by_user && self.objects.get(&gfid) == Some(&Outcome::Unverified)).then_some(gfid));
+        if let Fop::SetAttr { gfid, set: SetAttr { mode: Some(_), .. } | SetAttr { uid: Some(_), .. } } = *fop {
+            self.acknowledged.extend((self.objects.get(&gfid) == Some(&Outcome::Unverified)).then_some(gfid));
+        }
     }
 
     pub fn is_acknowledged(&self, gfid: Gfid) -> bool {
@@ -98,7 +101,8 @@ impl Undecided {
         self.objects.get(&gfid) == Some(&Outcome::AwaitsCopy)
     }
 
-    fn awaits_names(&self, dir: Gfid) -> bool {
+    /// Whether a brick that is away may have the right attributes or names.
+    pub fn awaits_names(&self, dir: Gfid) -> bool {
         matches!(self.objects.get(&dir), Some(Outcome::AwaitsCopy | Outcome::AwaitsNames))
     }
 

@@ -2,6 +2,7 @@
 
 use super::index::list_cuts;
 use crate::replica::Cx;
+use crate::store::seals::NameCheck;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::snapshot::layout::{MARKERS, cut_name, parse_cut_name};
@@ -27,6 +28,13 @@ impl Markers {
     pub(super) fn load(cx: &mut Cx) -> Result<Self, Errno> {
         let mut markers = Self::default();
         list_cuts(cx, MARKERS)?.into_iter().try_for_each(|cut| markers.reload(cx, cut)).map(|()| markers)
+    }
+
+    /// The markers that contradict their seals, and their directory if it has lost or gained one.
+    pub(super) fn damaged(&self, cx: &mut Cx) -> Vec<Gfid> {
+        let has_wrong_names = cx.store.seals().is_some_and(|seals| seals.check_names(MARKERS) == NameCheck::Wrong);
+        let links = self.all.values().map(|(link, ..)| *link).filter(|link| cx.has_broken_seal(*link, false));
+        links.chain(has_wrong_names.then_some(MARKERS)).collect()
     }
 
     /// This disk has applied a change.

@@ -44,10 +44,15 @@ pub fn is_own(r: &ClientRequest, purpose: TimeSpec) -> bool {
     r.session == 0 && r.time == Some(purpose) && names_hidden(&r.fop)
 }
 
+/// The markers are being repaired.
+const AWAITS_REPAIR: Errno = Errno::EBUSY;
+
 #[derive(Default)]
 pub struct Snapshots {
     /// Loaded on first use.
     markers: Option<Markers>,
+    /// What has to be judged before they are used: a lost or altered marker would have its snapshot's versions deleted from all copies.
+    pub damaged_markers: Vec<Gfid>,
     index: CutIndex,
     reserve: Reserve,
     /// Counts the events after which versions may have come or gone: heals, and moves of buckets.
@@ -56,7 +61,8 @@ pub struct Snapshots {
 
 impl Guard for Snapshots {
     fn admit(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, r: &mut ClientRequest, behind: &[Attr]) -> Admission {
-        self.prepare(cx, pipeline, r, behind).map_err(ReplicaError::Errno)
+        let refusal = |error| if error == AWAITS_REPAIR { ReplicaError::Busy } else { ReplicaError::Errno(error) };
+        self.prepare(cx, pipeline, r, behind).map_err(refusal)
     }
 
     fn answer(&mut self, cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
@@ -82,10 +88,15 @@ impl Guard for Snapshots {
 
 impl Snapshots {
     fn markers(&mut self, cx: &mut Cx) -> Result<&Markers, Errno> {
-        match &mut self.markers {
-            Some(markers) => Ok(markers),
-            empty => Ok(empty.insert(Markers::load(cx)?)),
-        }
+        let markers = match &mut self.markers {
+            Some(markers) => markers,
+            empty => {
+                let markers = empty.insert(Markers::load(cx)?);
+                self.damaged_markers = markers.damaged(cx);
+                markers
+            }
+        };
+        if self.damaged_markers.is_empty() { Ok(markers) } else { Err(AWAITS_REPAIR) }
     }
 
     /// Whether changes may need versions.

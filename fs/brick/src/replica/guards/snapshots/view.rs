@@ -11,7 +11,7 @@ use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid};
 use brickraft_vocabulary::gate::Gate;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::ProjectId;
-use brickraft_vocabulary::snapshot::layout::revived_by;
+use brickraft_vocabulary::snapshot::layout::{cut_dir, past_dir, revived_by};
 use brickraft_vocabulary::snapshot::{Cut, Label};
 use bytes::Bytes;
 
@@ -48,6 +48,12 @@ impl SnapshotView<'_> {
     pub fn is_too_large_to_verify(&mut self, lookup: &Fop) -> bool {
         let (Fop::Lookup { parent, .. }, Some(seals)) = (lookup, self.cx.store.seals()) else { return false };
         seals.check_names(*parent) == NameCheck::TooMany
+    }
+
+    /// Whether a bucket's directories of versions have lost a name on all copies. What is missing would look unchanged.
+    pub fn has_lost_versions(&mut self, bucket: Bucket) -> Result<bool, Errno> {
+        let (cuts, undecided) = (self.primary.guards.snapshots.index.cuts(self.cx, bucket)?, &self.primary.repairs.undecided);
+        Ok(undecided.contains(past_dir(bucket)) || cuts.iter().any(|cut| undecided.contains(cut_dir(bucket, *cut))))
     }
 
     /// The group's epoch.
@@ -92,7 +98,10 @@ impl SnapshotView<'_> {
 
     /// The group's list of snapshots.
     pub fn markers(&mut self) -> Result<&Markers, Errno> {
-        self.primary.guards.snapshots.markers(self.cx)
+        let snapshots = &mut self.primary.guards.snapshots;
+        // The job starts again after the repair.
+        snapshots.generation += u64::from(snapshots.markers(self.cx).err() == Some(super::AWAITS_REPAIR));
+        snapshots.markers(self.cx)
     }
 
     /// It changes when a bucket gains or loses a cut.

@@ -206,6 +206,9 @@ impl Primary {
         });
         self.repairs.resend(cx, &self.pipeline.heals);
         self.repairs.undecided.refresh(cx);
+        if self.is_serving() {
+            self.repair_markers(cx);
+        }
         self.blocks.tick(cx, &self.pipeline.heals);
         self.confirmer.resend(cx);
         self.takeover.iter_mut().for_each(|takeover| takeover.resend(cx, lineage, &self.pipeline));

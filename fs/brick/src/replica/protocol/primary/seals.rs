@@ -56,6 +56,18 @@ impl Primary {
         broken.is_empty().then_some(if is_known { result } else { Err(record::DAMAGED) })
     }
 
+    /// Has the damaged markers of snapshots judged. Those without a good copy are used as they are, unless a brick may return with one.
+    pub(super) fn repair_markers(&mut self, cx: &mut Cx) {
+        let repairs = &mut self.repairs;
+        self.guards.snapshots.damaged_markers.retain(|&gfid| {
+            if !repairs.is_suspect(gfid) && repairs.undecided.is_worth_repairing(gfid) {
+                repairs.queue_suspects(cx, &[gfid], false, None);
+                return true;
+            }
+            repairs.is_suspect(gfid) || repairs.undecided.awaits_names(gfid)
+        });
+    }
+
     /// Whether `fop` is a lookup whose entry may lead to the wrong object, for all that the seals have shown.
     pub(super) fn has_unverified_name(&self, cx: &mut Cx, fop: &Fop) -> bool {
         let (Fop::Lookup { parent, name }, 2..) = (fop, cx.group.in_sync.len()) else { return false };

@@ -1,0 +1,65 @@
+//! One fault on the primary's disk must not reach the other copy, nor be made good by a new one.
+
+use crate::bad_copies::rot;
+use crate::lab::Lab;
+use crate::support::text;
+use crate::writer::write_durably;
+use std::fs;
+use std::io::Write;
+
+/// Runs `meanwhile` while the volume is stopped. The mount ends before.
+fn stop_and_start(lab: &Lab, meanwhile: impl FnOnce()) {
+    lab.hosts[2].unmount("mnt");
+    lab.hosts[2].ok(&["volume", "stop", "rep"]);
+    meanwhile();
+    lab.hosts[2].ok(&["volume", "start", "rep"]);
+    lab.whole();
+}
+
+#[test]
+fn rot_beside_the_last_write_before_a_crash_is_repaired() {
+    let mut lab = Lab::with_volume();
+    write_durably(&lab.hosts[2].mount("h3", "rep", "mnt").join("file"), &[7; 20_000]).expect("write");
+    stop_and_start(&lab, || {});
+    let mut file = fs::File::options().append(true).open(lab.hosts[2].mount("h3", "rep", "mnt").join("file")).expect("open");
+    file.write_all(&[7; 20_000]).and_then(|()| file.sync_all()).expect("append");
+    drop(file);
+    lab.hosts[2].unmount("mnt");
+    let primary = lab.primary();
+    lab.hosts[..2].iter_mut().for_each(|host| host.kill());
+    rot(&lab.brick_dir(primary).join("file"), 5000);
+    lab.hosts[..2].iter_mut().for_each(|host| host.start());
+    lab.whole();
+    assert!(fs::read(lab.hosts[2].mount("h3", "rep", "mnt").join("file")).expect("read") == [7; 40_000]);
+}
+
+#[test]
+fn a_marker_that_says_deleted_on_one_brick_deletes_no_snapshot() {
+    let lab = Lab::with_volume();
+    let file = lab.hosts[2].mount("h3", "rep", "mnt").join("file");
+    write_durably(&file, b"old").expect("write");
+    lab.hosts[2].ok(&["volume", "snapshot", "create", "first", "rep", "no-timestamp"]);
+    fs::write(&file, b"new").expect("write");
+    let markers = lab.brick_dir(lab.primary()).join(".brickraft/far/snapshots");
+    stop_and_start(&lab, || {
+        for marker in fs::read_dir(markers).expect("list") {
+            // The owner is the state.
+            std::os::unix::fs::lchown(marker.expect("list").path(), Some(2), None).expect("chown");
+        }
+    });
+    assert_eq!(fs::read(lab.hosts[2].mount("h3", "rep", "mnt").join(".snaps/first/file")).expect("read"), b"old");
+}
+
+#[test]
+fn a_new_copy_does_not_hide_a_lost_name() {
+    let lab = Lab::with_volume();
+    let (host, dir) = (&lab.hosts[2], lab.hosts[2].mount("h3", "rep", "mnt").join("dir"));
+    fs::create_dir(&dir).and_then(|()| fs::write(dir.join("lost"), "1")).and_then(|()| fs::write(dir.join("kept"), "2")).expect("write");
+    host.ok(&["volume", "remove-brick", "rep", "replica", "1", &lab.hosts[1].brick_name("brick"), "force"]);
+    host.unmount("mnt");
+    fs::remove_file(lab.brick_dir(0).join("dir/lost")).expect("remove");
+    host.ok(&["volume", "add-brick", "rep", "replica", "2", &lab.hosts[1].brick_name("new"), "force"]);
+    lab.whole();
+    let scrub = host.output(&["volume", "scrub", "rep", "--wait"]);
+    assert!(!scrub.status.success() && text(&scrub.stderr).contains("names: /dir"), "{scrub:?}");
+}
