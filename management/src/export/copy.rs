@@ -44,6 +44,10 @@ pub(super) fn make(from: &Path, meta: &Metadata, to: &Path, copied: &mut dyn FnM
 /// The disks'. No part of the copy stays.
 pub fn copy_object(from: &Path, to: &Path) -> io::Result<()> {
     let meta = from.symlink_metadata()?;
+    // The cleanup must not remove it if `from` cannot be opened.
+    if to.symlink_metadata().is_ok() {
+        return Err(rustix::io::Errno::EXIST.into());
+    }
     let copied = make(from, &meta, to, &mut |_| {}).and_then(|_| dress(from, &meta, to));
     if copied.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::AlreadyExists) {
         let _ = std::fs::remove_file(to);
