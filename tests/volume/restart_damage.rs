@@ -1,20 +1,12 @@
 //! One fault on the primary's disk must not reach the other copy, nor be made good by a new one.
 
 use crate::bad_copies::rot;
+use crate::clean_stop::stop_and_start;
 use crate::lab::Lab;
 use crate::support::text;
 use crate::writer::write_durably;
 use std::fs;
 use std::io::Write;
-
-/// Runs `meanwhile` while the volume is stopped. The mount ends before.
-fn stop_and_start(lab: &Lab, meanwhile: impl FnOnce()) {
-    lab.hosts[2].unmount("mnt");
-    lab.hosts[2].ok(&["volume", "stop", "rep"]);
-    meanwhile();
-    lab.hosts[2].ok(&["volume", "start", "rep"]);
-    lab.whole();
-}
 
 #[test]
 fn rot_beside_the_last_write_before_a_crash_is_repaired() {
