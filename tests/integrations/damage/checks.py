@@ -17,7 +17,7 @@ from specimens import change, differences
 from targets import SHARED, objects, walk
 from testbed import MOUNT, VICTIM, Testbed, Unmountable, directory
 
-USES = ["read", "change", "heal", "scrub", "rebalance"]
+USES = ["read", "list", "change", "heal", "scrub", "rebalance"]
 AT_FIRST = "at first"
 Copy = dict[str, dict[str, object]]
 
@@ -54,11 +54,11 @@ class Checks:
     def allows_eio(self, owner: str) -> bool:
         return not self.is_decidable and bool({owner, SHARED} & self.damaged)
 
-    def read(self, when: str, skipped: frozenset[str] = frozenset(), reported: frozenset[str] = frozenset()) -> Iterator[Violation]:
+    def read(self, when: str, skipped: frozenset[str] = frozenset(), reported: frozenset[str] = frozenset(), lists: bool = False) -> Iterator[Violation]:
         """Where no copy wins, the `reported` specimens may have the primary's attributes and names. Their data must not be wrong."""
         trees = [it for it in self.model.expected() if it[0] not in skipped | self.unknown]
         with self.bed.mounted(), ThreadPoolExecutor(8) as pool:
-            results = [(owner, pool.submit(list, differences(top, tree, self.allows_eio(owner)))) for owner, top, tree in trees]
+            results = [(owner, pool.submit(list, differences(top, tree, self.allows_eio(owner), lists))) for owner, top, tree in trees]
             for owner, result in results:
                 is_excused = self.allows_eio(owner) and owner in reported
                 # Without a seal, only a scrub compares all attributes.
@@ -101,7 +101,7 @@ class Checks:
             self.bed.groups += 1
             self.bed.settle()
             yield from self.job("rebalance", "start")
-        yield from self.read(AT_FIRST)
+        yield from self.read(AT_FIRST, lists=use == "list")
 
     def reported(self) -> frozenset[str]:
         """The owners whose lasting damage `status` admits. A report about one specimen does not excuse another."""

@@ -104,10 +104,11 @@ class Target:
             found["names", "zero"] = lambda: remove(*path.iterdir())
             if self.deleted:
                 found["names", "revert"] = self.restore_deleted
+                found["names-and-inode", "revert"] = self.revert_directory
         return found
 
     def apply(self, part: str, damage: str) -> None:
-        kept = {link.parent for link in self.links} | (set() if part == "inode" else {self.entry.path})
+        kept = {link.parent for link in self.links} | (set() if part.endswith("inode") else {self.entry.path})
         times = {path: path.lstat() for path in kept}
         self.actions()[part, damage]()
         for path, inode in times.items():
@@ -136,6 +137,13 @@ class Target:
     def restore_deleted(self) -> None:
         for entry in self.deleted:
             create(entry)
+
+    def revert_directory(self) -> None:
+        """XFS keeps the names of a small directory in its inode."""
+        assert self.earlier
+        remove(*(path for path in self.entry.path.iterdir() if os.fsencode(path.name) not in self.earlier.content.split(b"/")))
+        self.restore_deleted()
+        set_inode(self.entry.path, self.earlier)
 
 
 def create(entry: Entry) -> None:

@@ -26,7 +26,11 @@ REGRESSIONS = [
     Case("small", "it", "trusted.brickraft.gfid", "revert"),
     Case("directory", "it", "inode", "swap"),
     Case("moved", "it/second", "entry", "revert"),
+    Case("directory", "it", "names-and-inode", "revert"),
 ]
+# A listing must not show these. The primary notices them alone while it runs, and with a second brick after a restart.
+LISTED = [Case(feature, "it", *damage) for feature in ["small", "large"] for damage in [("inode", "revert"), ("data", "truncate")]]
+LISTINGS = [Scenario("primary", moment, "list", 2, LEVELS[0]) for moment in ["dirty", "stopped"]]
 
 
 def cover(items: list[T], traits: Callable[[T], Iterable[Hashable]]) -> list[T]:
@@ -71,6 +75,8 @@ def sample(scenarios: list[Scenario], cases: list[Case]) -> Plan:
     files += [case for case in cases if case == Case("small", "it", "inode", "unreadable")]
     if files := list(filter(scenarios[0].admits, files)):
         yield scenarios[0], files
+    for scenario in LISTINGS if scenarios == SAMPLE else []:
+        yield from batches(scenario, [case for case in own if case in LISTED])
 
 
 PLANS = {plan.__name__: plan for plan in [sample, pairs, full]}

@@ -170,9 +170,9 @@ def describe(top: Path, name: str = ".", descends: bool = True) -> Tree:
     return tree
 
 
-def differences(top: Path, expected: Tree, allows_eio: bool) -> Iterator[tuple[str, str]]:
-    """Looks up each expected name, children first: a listing must not get the chance to repair it."""
-    for name in reversed(dict.fromkeys(name for name, _ in expected)):
+def differences(top: Path, expected: Tree, allows_eio: bool, lists: bool = False) -> Iterator[tuple[str, str]]:
+    """Looks up each expected name, children first: a listing must not get the chance to repair it. With `lists` it is the other way round."""
+    for name in list(dict.fromkeys(name for name, _ in expected))[:: 1 if lists else -1]:
         for (_, what), found in describe(top, name, descends=False).items():
             if isinstance(found, OSError):
                 if not (allows_eio and found.errno == errno.EIO):

@@ -26,7 +26,8 @@ pub(super) struct Header {
     pub inline: Option<Vec<u32>>,
 }
 
-fn check_bytes(bytes: &[u8]) -> [u8; 2] {
+/// The lower half of a CRC-32.
+pub fn check_bytes(bytes: &[u8]) -> [u8; 2] {
     (crc32fast::hash(bytes) as u16).to_le_bytes()
 }
 

@@ -127,6 +127,12 @@ impl Checksums {
         note_wrong_size(&file, suspects) && (matches!(fop, Fop::Open { .. } | Fop::Inspect { .. }) || file.size_forbids(is_safe))
     }
 
+    /// The recorded size of a file that has another one, unless it is a short chunk. The file is noted as damaged in any case.
+    pub fn wrong_size(&mut self, store: &mut dyn Disk, gfid: Gfid) -> Option<u64> {
+        let (file, suspects) = self.file(store, gfid).ok()?;
+        file.wrong_size().filter(|_| note_wrong_size(&file, suspects) && file.size_forbids(|_, _| false))
+    }
+
     /// Whether a change would keep a part of a bad block, which no copy could repair afterwards.
     pub fn splits_bad_block(&mut self, store: &mut dyn Disk, gfid: Gfid, fop: &Fop, data: &[u8]) -> Res<bool> {
         let (mut file, suspects) = self.file(store, gfid)?;

@@ -117,7 +117,7 @@ impl Suspects {
         self.regions.values().filter(|entry| !entry.is_lost && entry.tries < 4).count()
     }
 
-    fn is_damaged(&self, gfid: Gfid) -> bool {
+    pub fn is_damaged(&self, gfid: Gfid) -> bool {
         self.regions.range(all_of(gfid)).any(|(_, entry)| !entry.bad.is_empty())
     }
 

@@ -65,13 +65,18 @@ impl Observation {
         self.info.as_ref().is_some_and(|info| info.attr.kind == kind)
     }
 
+    /// Whether it is a valid copy of an earlier state.
+    pub fn has_lost_write(&self) -> bool {
+        self.evidence.lost_version.is_some() && !self.evidence.is_broken()
+    }
+
     pub fn is_damaged(&self) -> bool {
-        self.has_errors || self.evidence.is_broken()
+        self.has_errors || self.evidence.is_broken() || self.evidence.lost_version.is_some()
     }
 
     pub fn candidate<V>(&self, value: Option<V>) -> Candidate<V> {
         let integrity = match seals::integrity(&self.evidence) {
-            _ if self.has_errors => Integrity::Damaged,
+            _ if self.is_damaged() => Integrity::Damaged,
             Integrity::Unverified | Integrity::Verified if self.has_other_size => Integrity::Doubtful,
             Integrity::Unverified if self.matches_signature => Integrity::Verified,
             integrity => integrity,

@@ -25,6 +25,15 @@ fn candidate(found: &Evidence, standing: Standing) -> Candidate<Digests> {
     Candidate { recorded, version, ..Candidate::new(Some(found.digests), integrity(found), standing) }
 }
 
+/// Whether the target has a later version than the source, which the source once had too. The object has then not changed since.
+async fn has_lost_write(cx: &Cx, ours: &Evidence, theirs: &Evidence) -> Result<bool, Errno> {
+    let seq = theirs.recorded().version;
+    Ok(theirs.is_verified()
+        && (1..seq).contains(&ours.recorded().version)
+        && (ours.lost_version.is_some()
+            || seals::call(cx, cx.source, SealCall::HasApplied { seq }).await? == Some(SealReturn::Answer(true))))
+}
+
 /// Repairs the source's attributes if the target has the recorded ones, or a later version that the source has lost.
 pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Option<&ObjectInfo>) -> Result<Proof, Errno> {
     let gfid = source.attr.gfid;
@@ -42,9 +51,12 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Opti
     let theirs = inspect(cx, cx.target, gfid, false).await?;
     let (path, version) = (format!("<gfid:{gfid}>"), theirs.recorded().version);
     let differs = ours.digests != theirs.digests || size(source) != size(target);
-    let is_behind = differs && unmet.is_none() && theirs.is_verified() && version > ours.recorded().version;
-    let has_lost_write =
-        is_behind && seals::call(cx, cx.source, SealCall::HasApplied { seq: version }).await? == Some(SealReturn::Answer(true));
+    let has_lost_write = differs && unmet.is_none() && has_lost_write(cx, &ours, &theirs).await?;
+    if has_lost_write && source.attr.kind == FileKind::Dir {
+        // Its names may be older too, which only its version shows.
+        cx.note_damaged(gfid);
+        return Ok(Proof { permit: None, unmet: None });
+    }
     let is_current = unmet.is_some() && cx.is_current_at_target(gfid);
     let standing = if has_lost_write || is_current { Standing::Current } else { Standing::Stale };
     let Some(verdict) = judge(&[candidate(&ours, Standing::Source), candidate(&theirs, standing)]) else {
@@ -233,12 +245,16 @@ pub(super) async fn remove_unknown_names(cx: &Cx) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Whether the source's names, as they were `found`, contradict their seal while the target's are current. Those then stay as they are.
+/// Whether the source's names, as they were `found`, are damaged while the target's are current. Those then stay as they are.
 pub(super) async fn is_left_to_repair(cx: &Cx, dir: Gfid, found: &Evidence) -> Result<bool, Errno> {
-    let is_damaged = found.imbalance().is_some_and(|sum| sum != 0) || found.has_wrong_attributes();
-    let is_left = is_damaged && cx.is_current_at_target(dir) && {
-        let theirs = inspect(cx, cx.target, dir, true).await?;
-        theirs.seal.is_some() && !theirs.is_broken()
+    let is_left = if found.is_broken() {
+        cx.is_current_at_target(dir) && {
+            let theirs = inspect(cx, cx.target, dir, true).await?;
+            theirs.seal.is_some() && !theirs.is_broken()
+        }
+    } else {
+        // XFS keeps the names of a small directory in its inode, so one lost write takes them back together with their seal.
+        cx.loss != Loss::Ignore && found.seal.is_some() && has_lost_write(cx, found, &inspect(cx, cx.target, dir, false).await?).await?
     };
     is_left.then(|| cx.note_damaged(dir));
     Ok(is_left)

@@ -89,7 +89,7 @@ pub(super) async fn renew(cx: &Cx, side: Side, object: &ObjectInfo, mut found: E
         }
         found = inspect_fully(cx, side, gfid, is_dir).await?;
     }
-    if !found.is_verified() || found.recorded().version < version {
+    if !found.is_verified() || found.lost_version.is_some() || found.recorded().version < version {
         let seal = Seal { version: version.max(found.recorded().version), digests: None, names: found.names.or(found.recorded().names) };
         replace(cx, side, gfid, &found, seal).await?;
     }

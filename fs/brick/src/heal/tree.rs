@@ -62,10 +62,14 @@ async fn ensure_chain(cx: &Cx, dir: Gfid) -> Result<bool, Errno> {
 async fn is_move_left_to_repair(cx: &Cx, from: Option<Place>, to: Gfid) -> Result<bool, Errno> {
     let Some(Place::At { parent: from, .. }) = from else { return Ok(false) };
     let mut is_left = false;
-    for dir in BTreeSet::from([from, to]).into_iter().filter(|dir| cx.is_current_at_target(*dir)) {
-        is_left |= is_left_to_repair(cx, dir, &seals::inspect(cx, cx.source, dir, true).await?).await?;
+    for dir in BTreeSet::from([from, to]) {
+        is_left |= are_names_left_to_repair(cx, dir).await?;
     }
     Ok(is_left)
+}
+
+async fn are_names_left_to_repair(cx: &Cx, dir: Gfid) -> Result<bool, Errno> {
+    is_left_to_repair(cx, dir, &seals::inspect(cx, cx.source, dir, cx.is_current_at_target(dir)).await?).await
 }
 
 async fn place(cx: &Cx, dir: Gfid, parent: Gfid, name: Bytes) -> Result<(), Errno> {
@@ -247,8 +251,7 @@ pub(super) async fn heal_names(cx: &Cx, dir: Gfid, names: &BTreeSet<Bytes>) -> R
             (wanted, found) = look().await?;
         }
         // A name that only the source has may be one that a lost write has brought back.
-        let added = if cx.is_current_at_target(dir) { surplus(&found, &wanted) } else { Vec::new() };
-        if (!added.is_empty() && is_left_to_repair(cx, dir, &seals::inspect(cx, cx.source, dir, true).await?).await?)
+        if (!surplus(&found, &wanted).is_empty() && are_names_left_to_repair(cx, dir).await?)
             || !review_names(cx, dir, surplus(&wanted, &found), None).await?
         {
             break;

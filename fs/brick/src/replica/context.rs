@@ -242,11 +242,9 @@ impl<S: Disk + ?Sized> Context<S> {
         self.tasks.prefetch(&mut self.store, access, waiter)
     }
 
-    /// Holds an operation that was just admitted until the store has what it needs.
-    pub fn hold_if_cold(&mut self, ticket: Ticket, fop: &Fop) {
-        if self.start_prefetch(Access::Fop(fop), || Waiter::Task(ticket)).is_some() {
-            self.order.hold(ticket);
-        }
+    /// Holds an operation that was just admitted until the store has what it needs. Returns whether it has to wait.
+    pub fn hold_if_cold(&mut self, ticket: Ticket, fop: &Fop) -> bool {
+        self.start_prefetch(Access::Fop(fop), || Waiter::Task(ticket)).inspect(|_| self.order.hold(ticket)).is_some()
     }
 
     pub fn attr(&mut self, gfid: Gfid) -> Result<Attr, Errno> {
@@ -258,6 +256,11 @@ impl<S: Disk + ?Sized> Context<S> {
         if let Some(seals) = self.store.seals() {
             *seals.stamp() = Stamp::Operation(seq);
         }
+    }
+
+    /// The operations from `seq` on may never be applied here, so no sync covers them.
+    pub fn note_cancelled(&mut self, seq: u64) {
+        (self.last_begun, self.begun_at_sync) = (self.last_begun.min(seq - 1), self.begun_at_sync.min(seq - 1));
     }
 
     /// See [`crate::store::seals::SealStore::is_broken`].

@@ -46,6 +46,8 @@ pub struct Evidence {
     pub digests: Digests,
     /// `None` unless it is a directory that was listed.
     pub names: Option<u64>,
+    /// The version that the brick has last written, if its disk has lost that write.
+    pub lost_version: Option<u64>,
 }
 
 impl Evidence {
@@ -62,8 +64,12 @@ impl Evidence {
         self.recorded().digests.is_some_and(|recorded| recorded != self.digests)
     }
 
+    pub fn has_wrong_names(&self) -> bool {
+        self.imbalance().is_some_and(|sum| sum != 0)
+    }
+
     pub fn is_broken(&self) -> bool {
-        self.has_wrong_attributes() || self.imbalance().is_some_and(|sum| sum != 0)
+        self.has_wrong_attributes() || self.has_wrong_names()
     }
 
     /// Whether all that was looked at is recorded, and matches.
@@ -74,6 +80,26 @@ impl Evidence {
     /// Whether reading the object could return wrong bytes.
     pub fn is_unreadable(&self) -> bool {
         self.recorded().digests.is_some_and(|recorded| (recorded.identity, recorded.layout) != (self.digests.identity, self.digests.layout))
+    }
+}
+
+/// What two bricks compare of an object without reading its content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fingerprint {
+    pub gfid: Gfid,
+    /// Equal copies may have different versions, so this is not compared.
+    pub version: u64,
+    pub digests: Digests,
+    /// A file's size, or the recorded sum of a directory's names.
+    pub content: Option<u64>,
+    /// Of a file.
+    pub mtime: Option<TimeSpec>,
+}
+
+impl Fingerprint {
+    pub fn matches(&self, other: &Self) -> bool {
+        (self.gfid, self.digests, self.mtime) == (other.gfid, other.digests, other.mtime)
+            && self.content.zip(other.content).is_none_or(|(ours, theirs)| ours == theirs)
     }
 }
 
@@ -158,7 +184,20 @@ pub trait SealStore {
 
     fn stamp(&mut self) -> &mut Stamp;
 
-    /// Whether an object contradicts its seal. `is_thorough`: also if it has gained its first attribute, or lost its last name.
+    /// Whether the store would notice that the object has lost an inode write. Without seals nothing needs confirming.
+    fn is_confirmed(&mut self, gfid: Gfid) -> bool;
+
+    /// Of the entry `name` in a directory, or of the object itself if the name is empty.
+    fn fingerprint(&mut self, gfid: Gfid, name: &[u8]) -> Option<Fingerprint>;
+
+    /// This copy was compared with another brick's.
+    fn confirm(&mut self, copy: &Fingerprint);
+
+    /// The files that lookups and listings have found to differ from their recorded size since the last call. A write may explain that.
+    fn take_resized(&mut self) -> Vec<Gfid>;
+
+    /// Whether an object contradicts its seal, or has lost a write.
+    /// `is_thorough`: also if it has gained its first attribute, or lost its last name.
     fn is_broken(&mut self, gfid: Gfid, is_thorough: bool) -> bool;
 
     /// Verifies the names of a directory that is open. It is listed again only if something else than this store has changed it.

@@ -328,8 +328,8 @@ impl Scrub {
         let ours = seals::inspect_fully(cx, Side::Local, gfid, is_dir).await?;
         let theirs = seals::inspect_fully(cx, Side::Remote, gfid, is_dir).await?;
         let is_sealed = ours.seal.or(theirs.seal).is_some();
-        let is_suspect =
-            ours.is_broken() || theirs.is_broken() || (is_sealed && (ours.digests, ours.names) != (theirs.digests, theirs.names));
+        let is_suspect = [ours, theirs].iter().any(|found| found.is_broken() || found.lost_version.is_some())
+            || (is_sealed && (ours.digests, ours.names) != (theirs.digests, theirs.names));
         if is_suspect && (is_dir || !self.repairs) {
             return Ok(vec![Finding::suspect(gfid)]);
         }

@@ -10,7 +10,7 @@ use crate::heal::repair_call::RepairCall;
 use crate::heal::{ChangeSet, HealCall};
 use crate::replica::recovery::recent::{Ranges, Recent};
 use crate::replica::recovery::{checkpoint::commit_checkpoint, lineage::Lineage, outsider::drop_other_orphans};
-use crate::replica::verify::blocks::SUSPECTS_ID;
+use crate::replica::verify::{blocks::SUSPECTS_ID, first_use::FirstUse};
 use crate::replica::{BrickId, Cx, LocalCopy, PeerMsg, RepOp, ReplyTable};
 use crate::store::{Access, DataOp};
 use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply};
@@ -30,6 +30,7 @@ struct PeerQuery {
     /// And for the prefetch with this token.
     prefetch: Option<u64>,
     fop: Fop,
+    first_use: Option<FirstUse>,
 }
 
 #[derive(Default)]
@@ -78,7 +79,7 @@ impl Secondary {
                     answer_ping(cx, self.next.unwrap_or(0), &payload);
                 }
             }
-            PeerMsg::Query { id, after, fop, .. } => self.on_query(cx, id, after, fop),
+            PeerMsg::Query { id, after, fop, .. } => self.on_query(cx, id, after, fop, FirstUse::decode(&payload)),
             PeerMsg::QueryReply { id: SUSPECTS_ID, result: Ok(Reply::Data(list)), .. } => cx.checksums.recent.receive(&list),
             PeerMsg::TakeOver { .. } => {
                 self.asked = true;
@@ -196,10 +197,11 @@ impl Secondary {
         }
     }
 
-    fn on_query(&mut self, cx: &mut Cx, id: u64, after: u64, fop: Fop) {
+    fn on_query(&mut self, cx: &mut Cx, id: u64, after: u64, fop: Fop, first_use: Option<FirstUse>) {
         if self.queries.len() < QUERIES_MAX && !self.queries.iter().any(|q| q.id == id) {
-            let prefetch = cx.start_prefetch(Access::Fop(&fop), || Waiter::PeerQuery);
-            self.queries.push(PeerQuery { id, after, prefetch, fop });
+            let lookups = first_use.as_ref().and_then(FirstUse::lookups);
+            let prefetch = cx.start_prefetch(lookups.as_ref().map_or(Access::Fop(&fop), Access::Heal), || Waiter::PeerQuery);
+            self.queries.push(PeerQuery { id, after, prefetch, fop, first_use });
         }
         self.answer_queries(cx);
     }
@@ -214,17 +216,19 @@ impl Secondary {
         let is_ready = |q: &PeerQuery| q.after < first_open && !q.prefetch.is_some_and(|token| cx.tasks.is_prefetching(token));
         let (ready, wait): (Vec<_>, Vec<_>) = std::mem::take(&mut self.queries).into_iter().partition(is_ready);
         self.queries = wait;
-        for PeerQuery { id, fop, .. } in ready {
+        for PeerQuery { id, fop, first_use, .. } in ready {
             let result = cx.store.query(&fop);
             if matches!(result, Err(Errno::ENOENT)) && !cx.check_intact() {
                 return;
             }
-            cx.send(cx.group.primary, PeerMsg::QueryReply { epoch: cx.group.epoch, id, result });
+            let payload = first_use.map(|copies| copies.compare(cx)).unwrap_or_default();
+            cx.send_with(cx.group.primary, PeerMsg::QueryReply { epoch: cx.group.epoch, id, result }, payload);
         }
     }
 
     /// The primary has changed. Drops the operations that have not started, and returns all that may be on some bricks only.
     pub fn stop(mut self, cx: &mut Cx) -> BTreeMap<u64, Recent> {
+        cx.tasks.first_unapplied().inspect(|first| cx.note_cancelled(*first));
         drop(cx.tasks.cancel(&mut cx.order));
         self.recent.extend(self.buffer.into_iter().map(|(seq, op)| (seq, Recent::of(op.touches, &op.rep, &op.payload))));
         self.recent

@@ -3,18 +3,23 @@
 use crate::checksums::layout::blocks_of;
 use crate::checksums::{FileBlocks, HealExecutor};
 use crate::heal::{CHUNK_BYTES, HealCall};
+use crate::replica::guards::stripes::has_chunks;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use brickraft_vocabulary::checksum;
-use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Reply, SetAttr};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, SetAttr};
 use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::wire::DirectRead;
 use rustix::fs::OFlags;
+use std::collections::BTreeSet;
+
+fn is_repairable(cx: &Cx, gfid: Gfid) -> bool {
+    cx.group.in_sync.len() > 1 && !cx.checksums.suspects.is_lost(gfid)
+}
 
 /// At the primary: refuses a change that would build on damage, with `Busy` while a repair may still succeed.
 ///
 /// A write into a part of a bad block is admitted if another brick applies it too. The block stays bad here until it is repaired.
 pub fn check_change(cx: &mut Cx, r: &ClientRequest) -> Result<(), ReplicaError> {
-    let is_repairable = |cx: &Cx, gfid| cx.group.in_sync.len() > 1 && !cx.checksums.suspects.is_lost(gfid);
     if let Fop::Link { gfid, .. } = r.fop {
         // The mount would take the size in the reply.
         let waits = cx.checksums.has_wrong_size(&mut cx.store, gfid, &r.fop) && is_repairable(cx, gfid);
@@ -60,10 +65,33 @@ pub fn query(cx: &mut Cx, fop: &Fop) -> FopResult {
             HealCall::Sums { gfid, offset, end }
         }
         Fop::Inspect { gfid, query: Inspection::Allocated { offset, end } } => HealCall::Allocated { gfid, offset, end },
-        _ => return cx.store.query(fop),
+        _ => return query_with_sizes(cx, fop),
     };
     let answer = HealExecutor { checksums: &mut cx.checksums, store: &mut cx.store }.execute(&call)?;
     Ok(Reply::Data(postcard::to_allocvec(&answer).expect("plain data").into()))
+}
+
+/// Asks the store. A file that has lost its end is shown with its recorded size, so that a reader meets the damage, and has it repaired.
+pub fn query_with_sizes(cx: &mut Cx, fop: &Fop) -> FopResult {
+    let take_resized = |cx: &mut Cx| cx.store.seals().map(|seals| seals.take_resized()).unwrap_or_default();
+    take_resized(cx);
+    let mut reply = cx.store.query(fop)?;
+    let resized = BTreeSet::from_iter(take_resized(cx));
+    let mut correct = |attr: &mut Attr| {
+        if (resized.contains(&attr.gfid) || cx.checksums.suspects.is_damaged(attr.gfid))
+            && let Some(recorded) = cx.checksums.wrong_size(&mut cx.store, attr.gfid)
+            // The mount fails the reads of a short head, and its owner needs the actual size to accept the loss.
+            && (attr.size == 0 || is_repairable(cx, attr.gfid) || !has_chunks(cx, attr.gfid))
+        {
+            attr.size = recorded.max(attr.size);
+        }
+    };
+    match &mut reply {
+        Reply::Attr(attr) => correct(attr),
+        Reply::Entries { entries, .. } => entries.iter_mut().filter_map(|entry| entry.attr.as_mut()).for_each(correct),
+        _ => {}
+    }
+    Ok(reply)
 }
 
 /// The reply to a direct read. It has the stored checksums, which the mount verifies.

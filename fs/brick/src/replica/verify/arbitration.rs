@@ -106,6 +106,17 @@ impl Arbitration {
         self.copies.iter().all(|copy| part(copy) == part(&self.copies[0]))
     }
 
+    /// A copy that has never got the write which another one has lost is no better.
+    fn mark_outdated(&mut self) {
+        let Some((value, lost)) =
+            self.copies.iter().find(|copy| copy.has_lost_write()).map(|copy| (copy.value(), copy.evidence.lost_version))
+        else {
+            return;
+        };
+        let outdated = self.copies.iter_mut().filter(|copy| copy.value() == value && Some(copy.evidence.recorded().version) < lost);
+        outdated.for_each(|copy| copy.evidence.lost_version = lost);
+    }
+
     /// `None`: the copies are observed again.
     fn plan(&mut self, cx: &mut Cx) -> Option<Outcome> {
         let may_differ = !self.all_have_the_same(|copy| copy.info.as_ref().map(|info| (info.attr.size, info.attr.mtime)));
@@ -113,6 +124,7 @@ impl Arbitration {
             self.observe();
             return None;
         }
+        self.mark_outdated();
         // That another copy is absent does not make a damaged one superfluous.
         let is_safe = |verdict: &Verdict| self.copies[verdict.winner()].info.is_some() || !self.copies.iter().any(Observation::is_damaged);
         let candidates: Vec<_> = self.copies.iter().map(|copy| copy.candidate(copy.value())).collect();
@@ -170,13 +182,17 @@ impl Arbitration {
             return None;
         }
         let is_complete = self.bricks.len() == cx.group.members.len();
-        if !is_complete && own.evidence.is_broken() {
-            return Some(if own.evidence.has_wrong_attributes() { Outcome::AwaitsCopy } else { Outcome::AwaitsNames });
+        if !is_complete && (own.evidence.is_broken() || own.has_lost_write()) {
+            return Some(if own.evidence.has_wrong_attributes() || own.has_lost_write() {
+                Outcome::AwaitsCopy
+            } else {
+                Outcome::AwaitsNames
+            });
         }
         // Reads of bad blocks fail by themselves.
-        if !are_dirs && (own.evidence.is_unreadable() || !(read_alike || own.has_errors)) {
+        if !are_dirs && (own.evidence.is_unreadable() || own.has_lost_write() || !(read_alike || own.has_errors)) {
             // A later heal or primary must not take one of them for right.
-            if is_complete && self.copies.iter().all(|copy| copy.evidence.is_verified() && !copy.is_damaged()) {
+            if is_complete && self.copies.iter().all(|copy| copy.evidence.is_verified() && !copy.has_errors) {
                 self.actions.extend(self.bricks.iter().map(|&peer| Action { peer, step: CopyStep::mark_unreadable(gfid), changes: None }));
             }
             return Some(Outcome::Unreadable);

@@ -1,8 +1,9 @@
 //! Checks the primary's answers with a second brick, in case somebody has altered a brick's directory.
 //!
 //! This covers negative answers, lookups in a directory whose names are not verified by its seal, and the attributes of a listed directory or an opened file. A mismatch is
-//! [repaired](super::repair) before the request runs again.
+//! [repaired](super::repair) before the request runs again. It also sends the comparisons of a [first use](super::first_use).
 
+use super::first_use::FirstUse;
 use super::repair::Repairs;
 use crate::hints::HintCache;
 use crate::replica::protocol::pipeline::Pipeline;
@@ -12,6 +13,9 @@ use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, FopResult, PAYLOAD_BYTES_MAX, Reply, StatFs};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+
+/// The objects of one answer that are repaired at a time.
+const SUSPECTS_MAX: usize = 32;
 
 /// An unanswered query to another brick.
 struct Probe {
@@ -23,10 +27,21 @@ struct Probe {
     purpose: Purpose,
 }
 
+impl Probe {
+    fn send(&self, cx: &mut Cx, id: u64) {
+        let payload = if let Purpose::FirstUse { copies, .. } = &self.purpose { copies.encode() } else { Bytes::new() };
+        cx.send_with(self.peer, PeerMsg::Query { epoch: cx.group.epoch, id, after: self.after, fop: self.fop.clone() }, payload);
+    }
+}
+
 #[allow(clippy::large_enum_variant, reason = "nearly all are of the large kind")]
 pub enum Purpose {
     /// Compare with the local answer. `by_name`: the other brick looks the directory up in its parent.
     Confirm { request: ClientRequest, mine: FopResult, by_name: bool },
+    /// Compare the objects that the request would show.
+    FirstUse { request: ClientRequest, copies: FirstUse },
+    /// Have the other brick read a cold directory while this one does, since a comparison follows.
+    Prefetch,
     /// Find the brick with the least free space. Those in `left` are still to be asked.
     FreeSpace { request: ClientRequest, least: StatFs, left: Vec<BrickId> },
     /// The running repair compares again.
@@ -128,15 +143,14 @@ impl Confirmer {
 
     pub fn probe(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, peer: BrickId, fop: Fop, purpose: Purpose) {
         let (id, after) = (pipeline.next_id(), pipeline.last_seq());
-        cx.send(peer, PeerMsg::Query { epoch: cx.group.epoch, id, after, fop: fop.clone() });
-        self.probes.insert(id, Probe { peer, began: cx.now, sent: cx.now, after, fop, purpose });
+        self.probes.entry(id).or_insert(Probe { peer, began: cx.now, sent: cx.now, after, fop, purpose }).send(cx, id);
     }
 
     pub fn resend(&mut self, cx: &mut Cx) {
         for (&id, probe) in &mut self.probes {
             if cx.now.since(probe.sent) >= cx.timing.retransmit {
                 probe.sent = cx.now;
-                cx.send(probe.peer, PeerMsg::Query { epoch: cx.group.epoch, id, after: probe.after, fop: probe.fop.clone() });
+                probe.send(cx, id);
             }
         }
     }
@@ -145,9 +159,26 @@ impl Confirmer {
         self.probes.get(&id).is_some_and(|probe| probe.peer == from)
     }
 
-    pub fn on_reply(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, repairs: &mut Repairs, id: u64, theirs: FopResult) -> Option<Resume> {
+    pub fn on_reply(
+        &mut self,
+        cx: &mut Cx,
+        pipeline: &mut Pipeline,
+        repairs: &mut Repairs,
+        id: u64,
+        (theirs, payload): (FopResult, &[u8]),
+    ) -> Option<Resume> {
         let probe = self.probes.remove(&id)?;
         match probe.purpose {
+            Purpose::Prefetch => {}
+            Purpose::FirstUse { request, copies } => match &copies.conclude(cx, payload, |gfid| pipeline.is_changing(gfid))[..] {
+                [] => return Some(Resume::Confirmed(request)),
+                _ if !repairs.has_room() || !cx.check_intact() => pipeline.busy(cx, &request),
+                // The other brick may lack the name, so the directory goes first.
+                suspects => {
+                    let entries = suspects.iter().copied().filter(|gfid| *gfid != copies.object).take(SUSPECTS_MAX);
+                    repairs.queue_suspects(cx, &[copies.object].into_iter().chain(entries).collect::<Vec<_>>(), false, Some(request));
+                }
+            },
             Purpose::Repair => repairs.on_probe_reply(theirs),
             Purpose::FreeSpace { request, least, left } => {
                 let bytes = |s: &StatFs| u128::from(s.bavail) * u128::from(s.frsize);
@@ -217,8 +248,8 @@ impl Confirmer {
     /// Cancels all probes, and returns the requests that waited for them.
     pub fn cancel(&mut self) -> impl Iterator<Item = ClientRequest> {
         std::mem::take(&mut self.probes).into_values().filter_map(|probe| match probe.purpose {
-            Purpose::Confirm { request, .. } | Purpose::FreeSpace { request, .. } => Some(request),
-            Purpose::Repair => None,
+            Purpose::Confirm { request, .. } | Purpose::FirstUse { request, .. } | Purpose::FreeSpace { request, .. } => Some(request),
+            Purpose::Repair | Purpose::Prefetch => None,
         })
     }
 }

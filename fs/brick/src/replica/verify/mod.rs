@@ -4,6 +4,7 @@ pub mod access;
 pub mod arbitration;
 pub mod blocks;
 pub mod confirm;
+pub mod first_use;
 pub mod integrity;
 pub mod regions;
 pub mod repair;

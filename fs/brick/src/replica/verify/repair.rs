@@ -267,6 +267,11 @@ impl Repairs {
                     // The request must not come back for ever.
                     let outcome =
                         arbitration.outcome.filter(|outcome| *outcome != Outcome::Settled || !cx.has_broken_seal(objects[0], true));
+                    if let (Some(seals), Some(Outcome::Intact | Outcome::Settled), 2..) =
+                        (cx.store.seals(), outcome, cx.group.in_sync.len())
+                    {
+                        seals.fingerprint(objects[0], &[]).inspect(|copy| seals.confirm(copy));
+                    }
                     self.undecided.record(cx, objects[0], outcome.unwrap_or(Outcome::Unverified));
                 }
                 Step::More => {

@@ -130,7 +130,8 @@ impl SumStore for DirStore {
     }
 
     fn set_header(&mut self, gfid: Gfid, header: Option<&[u8]>) -> Res<()> {
-        self.index.sealer.set_header(At::Fd(&*self.index.file(gfid)?), header.unwrap_or_default())
+        let file = self.index.file(gfid)?;
+        self.index.sealer.set_header(At::Fd(&file), header.unwrap_or_default())
     }
 
     fn write_companion(&mut self, gfid: Gfid, offset: u64, bytes: &[u8]) -> Res<()> {

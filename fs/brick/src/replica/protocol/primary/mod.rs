@@ -241,7 +241,7 @@ impl Primary {
                 self.blocks.queue_suspects(cx, postcard::from_bytes(&list).unwrap_or_default());
             }
             (PeerMsg::QueryReply { id, result, .. }, _) if self.confirmer.expects(from, id) => {
-                if let Some(next) = self.confirmer.on_reply(cx, &mut self.pipeline, &mut self.repairs, id, result) {
+                if let Some(next) = self.confirmer.on_reply(cx, &mut self.pipeline, &mut self.repairs, id, (result, payload)) {
                     self.resume(cx, next);
                 }
             }

@@ -92,8 +92,8 @@ impl Primary {
             Fop::Release { gfid } => return self.release(cx, &r, gfid),
             _ => cx.order.admit(&keys(&r.fop)),
         };
-        if !confirmed {
-            cx.hold_if_cold(ticket, &r.fop);
+        if !confirmed && cx.hold_if_cold(ticket, &r.fop) {
+            self.prefetch_at_second_brick(cx, &r.fop);
         }
         let task = if is_change(&r.fop) || matches!(r.fop, Fop::Release { .. }) {
             self.pipeline.begin_request(&r);
@@ -373,7 +373,7 @@ impl Primary {
         // A second brick confirms a lookup. Without one the seal has to, while a better copy may return.
         let is_unconfirmed = cx.group.in_sync.len() == 1 && cx.group.members.len() > 1;
         let broken = broken_entries(cx, &r.fop, is_unconfirmed && matches!(r.fop, Fop::Lookup { .. }));
-        if self.repairs_first(cx, &r, broken) {
+        if self.repairs_first(cx, &r, broken) || self.compares_first(cx, &r, &result) {
             return cx.order.done(ticket);
         }
         if !self.repairs.undecided.censor(&r.fop, &mut result) {

@@ -2,10 +2,12 @@
 
 use super::Primary;
 use crate::replica::guards::snapshots::names_hidden;
+use crate::replica::verify::{access, confirm::Purpose, first_use::FirstUse};
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use crate::store::seals::NameCheck;
 use crate::touches::named_objects;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid};
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::snapshot::record;
 
 /// The objects of a request that are damaged. `behind`: those whose names it removes or moves.
@@ -44,7 +46,7 @@ impl Primary {
             return None;
         }
         cx.take_broken_seals();
-        let mut result = cx.store.query(fop);
+        let mut result = access::query_with_sizes(cx, fop);
         let needs_check = names_hidden(fop) || (checks_absence && matches!(result, Err(Errno::ENOENT)));
         let checks_names = matches!(fop, Fop::Lookup { .. }) && needs_check && !self.confirmer.hints.never_existed(fop);
         let mut broken = [broken_entries(cx, fop, checks_names), broken_objects(cx, fop, &[])].concat();
@@ -72,6 +74,24 @@ impl Primary {
     pub(super) fn has_unverified_name(&self, cx: &mut Cx, fop: &Fop) -> bool {
         let (Fop::Lookup { parent, name }, 2..) = (fop, cx.group.in_sync.len()) else { return false };
         name != ".." && !self.confirmer.hints.is_new(*parent) && cx.store.seals().is_some_and(|seals| seals.has_unchecked_names(*parent))
+    }
+
+    /// Has a second brick confirm the objects in an answer, if it is their first use. Returns whether it has taken charge of the request.
+    pub(super) fn compares_first(&mut self, cx: &mut Cx, r: &ClientRequest, result: &FopResult) -> bool {
+        let Some(copies) = FirstUse::of(cx, &r.fop, result, |gfid| self.repairs.undecided.is_worth_repairing(gfid)) else { return false };
+        let (peer, probe) = (cx.others()[0], Fop::GetAttr { gfid: copies.object });
+        self.confirmer.probe(cx, &mut self.pipeline, peer, probe, Purpose::FirstUse { request: r.clone(), copies });
+        true
+    }
+
+    /// `fop` waits for this brick's disk. If a comparison is going to follow, the other disk should read at the same time.
+    pub(super) fn prefetch_at_second_brick(&mut self, cx: &mut Cx, fop: &Fop) {
+        if matches!(fop, Fop::ReadDir { cookie: 0, plus: true, .. } | Fop::Lookup { .. })
+            && cx.format_level >= FormatLevel::V5
+            && let Some(&peer) = cx.others().first()
+        {
+            self.confirmer.probe(cx, &mut self.pipeline, peer, fop.clone(), Purpose::Prefetch);
+        }
     }
 
     /// Returns whether it has taken charge of the request.

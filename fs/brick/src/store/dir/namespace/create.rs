@@ -196,7 +196,7 @@ impl NewNode {
     }
 
     /// Sets the owner, then the mode (a change of owner clears set-id bits), then times, gfid and extended attributes.
-    fn initialize(&self, sealer: Sealer, at: At<'_>, known: Option<Fixups>) -> Res<Fixups> {
+    fn initialize(&self, sealer: &Sealer, at: At<'_>, known: Option<Fixups>) -> Res<Fixups> {
         // A stat costs less than a change.
         let compare = || {
             at.stat().map(|s| Fixups { chown: (s.st_uid, s.st_gid) != (self.uid, self.gid), chmod: (s.st_mode ^ self.mode) & 0o7777 != 0 })
@@ -245,7 +245,7 @@ impl NewNode {
         };
         index.forget(self.gfid);
         let at = file.as_ref().map_or(At::Path(index.private(), &path), At::Fd);
-        let fixups = self.initialize(index.sealer, at, known).inspect_err(|_| _ = sys::unlink(index.private(), &path))?;
+        let fixups = self.initialize(&index.sealer, at, known).inspect_err(|_| _ = sys::unlink(index.private(), &path))?;
         // It will be written soon.
         file.into_iter().for_each(|file| index.remember_file(self.gfid, file));
         Ok(fixups)
@@ -289,7 +289,7 @@ impl NewNode {
         self.check_unused(index, parent)?;
         displace(index, dir, name)?;
         index.set_place(self.gfid, &[DirPlace::At(parent, name_of(name).to_vec())])?;
-        let initialize = |new: File| self.initialize(index.sealer, At::Fd(&new), None).map(|_| new);
+        let initialize = |new: File| self.initialize(&index.sealer, At::Fd(&new), None).map(|_| new);
         let finish = |()| sys::open_dir(dir, name).and_then(initialize).inspect_err(|_| _ = sys::rmdir(dir, name));
         let create = || sys::mkdir_with(dir, name, self.mode).and_then(finish);
         let new = index.sealer.change_names(dir, entry_hash(name, self.gfid), create).inspect_err(|_| _ = index.remove_place(self.gfid))?;
@@ -306,7 +306,7 @@ impl NewNode {
             other => other?,
         }
         let placed = sys::open_dir(private, &tmp).and_then(|new| {
-            self.initialize(index.sealer, At::Fd(&new), None)?;
+            self.initialize(&index.sealer, At::Fd(&new), None)?;
             index.set_place(self.gfid, &[DirPlace::At(parent, name_of(name).to_vec())])?;
             index
                 .sealer

@@ -475,21 +475,35 @@ impl Index {
 
     /// As [`Self::entry`], for a caller that has the name's `stat` already.
     pub fn identify(&self, dir: &File, name: &[u8], stat: Option<Stat>) -> Res<Option<(Gfid, Stat)>> {
+        Ok(self.read_entry(dir, name, stat)?.map(|(record, stat)| (record.gfid, stat)))
+    }
+
+    /// As [`Self::entry`], for attributes that a client gets. It also verifies a file's size.
+    pub fn shown_entry(&mut self, dir: &File, name: &[u8]) -> Res<Option<(Gfid, Stat)>> {
+        let Some((record @ Record { gfid, .. }, stat)) = self.read_entry(dir, name, sys::stat_opt(dir, name)?)? else { return Ok(None) };
+        let recorded = if sys::kind(&stat) == FileKind::File { record.size(At::Path(dir, name))? } else { None };
+        if recorded.is_some_and(|size| size != stat.st_size.cast_unsigned()) {
+            self.findings.note_resized(gfid);
+        }
+        Ok(Some((gfid, stat)))
+    }
+
+    fn read_entry(&self, dir: &File, name: &[u8], stat: Option<Stat>) -> Res<Option<(Record, Stat)>> {
         let Some(stat) = stat else { return Ok(None) };
         let Some(record @ Record { gfid, .. }) = if_any(Record::read(At::Path(dir, name)))?.flatten() else { return Ok(None) };
-        if digests::contradict(&record, At::Path(dir, name), &stat, false) {
+        if digests::contradict(&record, At::Path(dir, name), &stat, false) || self.sealer.lost_version(&record).is_some() {
             self.findings.note(gfid);
         }
         if stat.st_nlink == 1 && !sys::is_dir(&stat) {
             let path = leaf_path(gfid);
             return match self.in_bucket(gfid, |private| sys::link(dir, name, private, &path)) {
-                Ok(()) => Ok(Some((gfid, sys::stat_at(dir, name)?))),
+                Ok(()) => Ok(Some((record, sys::stat_at(dir, name)?))),
                 // The index has another object under this gfid: this one is a copy that somebody made.
                 Err(Errno::EEXIST) => Ok(None),
                 Err(e) => Err(e),
             };
         }
-        Ok(Some((gfid, stat)))
+        Ok(Some((record, stat)))
     }
 
     pub const fn may_have_orphans(&self) -> bool {

@@ -32,7 +32,7 @@ pub fn query(index: &mut Index, fop: &Fop) -> FopResult {
             check::name_of_query(*parent, name)?;
             let dir = index.hint(*parent).map_or_else(|| index.parent_dir(*parent), Ok)?;
             let name = &*index.far.path(*parent, name)?;
-            let (gfid, stat) = index.entry(&dir, name)?.ok_or(Errno::ENOENT)?;
+            let (gfid, stat) = index.shown_entry(&dir, name)?.ok_or(Errno::ENOENT)?;
             if sys::is_dir(&stat) {
                 index.add_hint(&dir, name, gfid);
             }
@@ -111,7 +111,7 @@ fn read_dir(index: &mut Index, gfid: Gfid, dir: &Arc<File>, cookie: u64, bytes: 
             return Ok(Reply::Entries { entries, end: false });
         }
         // What vanished meanwhile, or is not ours, is left out.
-        if let Some((id, stat)) = index.entry(dir, &raw.name)? {
+        if let Some((id, stat)) = if plus { index.shown_entry(dir, &raw.name) } else { index.entry(dir, &raw.name) }? {
             let (gfid, kind, attr) = match pointer_at(dir, &raw.name, &stat)? {
                 Some(Pointer { to, kind }) => (to, kind, None),
                 None => (id, sys::kind(&stat), plus.then(|| sys::attr(id, &stat))),

@@ -136,6 +136,7 @@ impl Remover {
 /// Drops what is cached of a deleted object, and its checksums.
 pub fn forget(index: &mut Index, durability: &mut Durability, gfid: Gfid) {
     index.forget(gfid);
+    index.sealer.versions.remove(gfid);
     if let Err(error) = index.companions.remove(gfid) {
         tracing::warn!(%gfid, %error, "cannot remove the checksums of a deleted file");
     }

@@ -86,6 +86,11 @@ impl Prefetcher {
             }
             Access::Fop(&Fop::Objects { first, last, after }) => (objects_after(index, (first, last), after, answer_len(after)), true),
             Access::Fop(fop) => (needs_of_fop(fop), matches!(fop, Fop::Inspect { query: Inspection::Sums { .. }, .. })),
+            Access::Heal(HealCall::Batch(calls)) => {
+                let names =
+                    calls.iter().map(|call| if let HealCall::Lookup { parent, name } = call { Some(name_in(*parent, name)) } else { None });
+                (names.map(|need| Some(without_index(index, need?))).collect::<Option<_>>().unwrap_or_default(), false)
+            }
             Access::Heal(call) => (needs_of_heal(index, call), true),
         };
         let mut cached = Cached::Yes;

@@ -11,6 +11,8 @@ use std::sync::{Mutex, PoisonError};
 
 /// Further ones are found again.
 const BROKEN_MAX: usize = 32;
+/// More than the entries of one listing.
+const RESIZED_MAX: usize = 1 << 13;
 /// Listings that are verified at one time.
 const LISTINGS_MAX: usize = 256;
 
@@ -30,6 +32,10 @@ impl DirState {
         Self::read(gfid, &dir).filter(|state| state.seal.names.is_some())
     }
 
+    pub const fn version(self) -> u64 {
+        self.seal.version
+    }
+
     fn read(gfid: Gfid, dir: &File) -> Option<Self> {
         let seal = Record::read(At::Fd(dir)).ok()??.seal?;
         Some(Self { ctime: sys::attr(gfid, &sys::stat_fd(dir).ok()?).ctime, seal })
@@ -39,6 +45,8 @@ impl DirState {
 pub struct Findings {
     /// The mutex only keeps the store `Sync`.
     broken: Mutex<Vec<Gfid>>,
+    /// See [`SealStore::take_resized`](crate::store::seals::SealStore::take_resized).
+    pub resized: Vec<Gfid>,
     /// By directory and cookie: the seal at the start of a listing, and the sum of its names so far.
     listings: Lru<(Gfid, u64), (Seal, u64)>,
     checked: Lru<Gfid, (DirState, NameCheck)>,
@@ -46,13 +54,18 @@ pub struct Findings {
 
 impl Findings {
     pub fn new() -> Self {
-        Self { broken: Mutex::default(), listings: Lru::new(LISTINGS_MAX), checked: Lru::new(CHECKED_MAX) }
+        Self { broken: Mutex::default(), resized: Vec::new(), listings: Lru::new(LISTINGS_MAX), checked: Lru::new(CHECKED_MAX) }
     }
 
     pub fn note(&self, gfid: Gfid) {
         let mut broken = self.broken.lock().unwrap_or_else(PoisonError::into_inner);
         broken.truncate(BROKEN_MAX - 1);
         broken.push(gfid);
+    }
+
+    pub fn note_resized(&mut self, gfid: Gfid) {
+        self.resized.truncate(RESIZED_MAX - 1);
+        self.resized.push(gfid);
     }
 
     pub fn take(&mut self) -> Vec<Gfid> {

@@ -6,6 +6,7 @@ mod positions;
 pub mod record;
 pub mod reindex;
 pub mod sealer;
+mod versions;
 
 use super::DirStore;
 use super::namespace::index::{Index, Obj};
@@ -13,8 +14,8 @@ use super::namespace::{far, remove, repair};
 use super::sys::{self, At, Res};
 use crate::checksums::layout::header_content;
 use crate::heal::STRANGER;
-use crate::store::BrickStore;
-use crate::store::seals::{Evidence, NameCheck, Seal, SealCall, SealReturn, SealStore, Stamp, name_hash};
+use crate::store::seals::{Evidence, Fingerprint, NameCheck, Seal, SealCall, SealReturn, SealStore, Stamp, name_hash};
+use crate::store::{BrickStore, check};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use findings::DirState;
 use record::Record;
@@ -35,24 +36,33 @@ fn inspect(index: &mut Index, gfid: Gfid, lists: bool) -> Res<Evidence> {
     let lists = lists && index.sealer.is_on && sys::is_dir(&stat) && stat.st_size <= LISTED_BYTES_MAX;
     let listing = lists.then(|| repair::entries(index, gfid, 0, LISTED_MAX)).transpose()?.filter(|(_, next)| *next == 0);
     let names = listing.map(|(all, _)| all.iter().filter(|e| e.gfid != STRANGER).fold(0, |sum, e| sum ^ name_hash(&e.name, e.gfid)));
-    Ok(Evidence { seal: record.and_then(|record| record.seal), digests, names })
+    let lost_version = record.as_ref().and_then(|record| index.sealer.lost_version(record));
+    Ok(Evidence { seal: record.and_then(|record| record.seal), digests, names, lost_version })
+}
+
+fn fingerprint(at: At<'_>) -> Option<Fingerprint> {
+    let (Record { gfid, seal, .. }, stat) = (Record::read(at).ok()??, at.stat().ok()?);
+    let (Seal { version, digests, names }, file) =
+        (seal.unwrap_or_default(), Some(sys::attr(gfid, &stat)).filter(|attr| attr.kind == FileKind::File));
+    let digests = digests::compute(gfid, at, &stat, digests.is_none_or(digests::has_xattrs)).ok()?;
+    Some(Fingerprint { gfid, version, digests, content: file.as_ref().map(|attr| attr.size).or(names), mtime: file.map(|attr| attr.mtime) })
 }
 
 fn reseal(index: &mut Index, gfid: Gfid, expected: Option<Seal>, mut seal: Seal) -> Res<()> {
     let (obj, stat) = index.find(gfid)?;
-    let at = obj.at(index.private());
+    let private = std::sync::Arc::clone(index.private());
+    let at = obj.at(&private);
     let record = Record::read(at)?.unwrap_or(Record { gfid, seal: None, header: None });
     if !index.sealer.is_on || record.seal != expected {
         return Err(if index.sealer.is_on { Errno::ESTALE } else { Errno::EOPNOTSUPP });
     }
     seal.digests = Some(seal.digests.map_or_else(|| digests::compute(gfid, at, &stat, true), Ok)?);
     seal.names.take_if(|_| !sys::is_dir(&stat));
-    let sealed = Record { gfid, seal: Some(seal), ..record };
-    sealed.write(at)?;
+    index.sealer.write(at, &Record { gfid, seal: Some(seal), ..record })?;
     if expected.is_none() && sys::kind(&stat) == FileKind::File {
         // A short header moves into the record, which then fits into the inode again.
-        let (sealer, header) = (sealer::Sealer { stamp: Stamp::Keep, ..index.sealer }, record::read_header(at)?.unwrap_or_default());
-        sealer.set_header(at, &header)?;
+        index.sealer.stamp = Stamp::Keep;
+        index.sealer.set_header(at, &record::read_header(at)?.unwrap_or_default())?;
     }
     Ok(())
 }
@@ -79,28 +89,55 @@ impl SealStore for DirStore {
     }
 
     fn touch(&mut self, gfid: Gfid) -> Res<()> {
-        self.index.sealer.touch(At::Fd(&*self.index.file(gfid)?))
+        let file = self.index.file(gfid)?;
+        self.index.sealer.touch(At::Fd(&file))
     }
 
     fn stamp(&mut self) -> &mut Stamp {
         &mut self.index.sealer.stamp
     }
 
+    fn is_confirmed(&mut self, gfid: Gfid) -> bool {
+        !self.index.sealer.is_on || self.index.sealer.versions.get(gfid).is_some()
+    }
+
+    fn fingerprint(&mut self, gfid: Gfid, name: &[u8]) -> Option<Fingerprint> {
+        let index = &mut self.index;
+        if name.is_empty() {
+            let (obj, _) = index.find_hinted(gfid).or_else(|| index.find(gfid).ok())?;
+            return fingerprint(obj.at(index.private()));
+        }
+        check::name(gfid, name).ok()?;
+        fingerprint(At::Path(&*index.hinted_dir(gfid).ok()?, &index.far.path(gfid, name).ok()?))
+    }
+
+    fn confirm(&mut self, copy: &Fingerprint) {
+        if !self.is_confirmed(copy.gfid) {
+            self.index.sealer.versions.put(copy.gfid, copy.version);
+        }
+    }
+
+    fn take_resized(&mut self) -> Vec<Gfid> {
+        std::mem::take(&mut self.index.findings.resized)
+    }
+
     fn is_broken(&mut self, gfid: Gfid, is_thorough: bool) -> bool {
         let index = &mut self.index;
-        let check = |at: At<'_>, stat: &rustix::fs::Stat| {
+        let check = |index: &Index, at: At<'_>, stat: &rustix::fs::Stat| {
             let record = Record::read(at).ok()?;
-            let is_broken = record.as_ref().map_or(!gfid.is_top(), |r| r.gfid != gfid || digests::contradict(r, at, stat, is_thorough));
+            let is_broken = record.as_ref().map_or(!gfid.is_top(), |r| {
+                r.gfid != gfid || index.sealer.lost_version(r).is_some() || digests::contradict(r, at, stat, is_thorough)
+            });
             Some((is_broken, record.and_then(|record| record.seal?.names)))
         };
         if !index.sealer.is_on {
             return false;
         }
         if let Some((file, stat)) = &index.linked_file(gfid) {
-            return check(At::Fd(file), stat).is_some_and(|(is_broken, _)| is_broken);
+            return check(index, At::Fd(file), stat).is_some_and(|(is_broken, _)| is_broken);
         }
         let Ok((obj, stat)) = index.find_hinted(gfid).map_or_else(|| index.find(gfid), Ok) else { return false };
-        match (check(obj.at(index.private()), &stat), &obj) {
+        match (check(index, obj.at(index.private()), &stat), &obj) {
             (Some((false, Some(1..))), Obj::Dir(dir)) => is_thorough && far::entries(gfid, dir, 0, 0).next().is_none(),
             (found, _) => found.is_some_and(|(is_broken, _)| is_broken),
         }
@@ -108,8 +145,11 @@ impl SealStore for DirStore {
 
     fn check_names(&mut self, gfid: Gfid) -> NameCheck {
         let Some(state) = DirState::of(&mut self.index, gfid) else { return NameCheck::Passed };
+        if self.index.sealer.versions.lost(gfid, state.version()).is_some() {
+            return NameCheck::Wrong;
+        }
         let check = self.index.findings.recall(gfid, state).unwrap_or_else(|| match inspect(&mut self.index, gfid, true) {
-            Ok(found) if found.imbalance().is_some_and(|sum| sum != 0) => NameCheck::Wrong,
+            Ok(found) if found.has_wrong_names() => NameCheck::Wrong,
             Ok(Evidence { names: None, .. }) => NameCheck::TooMany,
             _ => NameCheck::Passed,
         });
@@ -118,7 +158,10 @@ impl SealStore for DirStore {
     }
 
     fn has_unchecked_names(&mut self, gfid: Gfid) -> bool {
-        DirState::of(&mut self.index, gfid).is_some_and(|state| self.index.findings.recall(gfid, state) != Some(NameCheck::Passed))
+        DirState::of(&mut self.index, gfid).is_some_and(|state| {
+            self.index.findings.recall(gfid, state) != Some(NameCheck::Passed)
+                || self.index.sealer.versions.lost(gfid, state.version()).is_some()
+        })
     }
 
     fn take_broken(&mut self) -> Vec<Gfid> {

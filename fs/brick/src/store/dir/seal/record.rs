@@ -1,6 +1,7 @@
 //! The value of `trusted.brickraft.gfid` (FORMAT.md, "Seals"). With a seal it fills the free space of a 256-byte ext4 inode, so it also
 //! takes a short checksum header. Its length never changes, so updates need no space.
 
+use crate::checksums::layout::{check_bytes, header_content};
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::seals::{Digests, Seal};
 use crate::store::{XATTR_CHECKSUMS, XATTR_GFID};
@@ -27,10 +28,6 @@ pub struct Record {
     pub header: Option<Vec<u8>>,
 }
 
-fn crc(bytes: &[u8]) -> [u8; 2] {
-    (crc32fast::hash(bytes) as u16).to_le_bytes()
-}
-
 impl Record {
     /// `None` if it is not ours.
     pub fn decode(value: &[u8]) -> Option<Self> {
@@ -43,7 +40,7 @@ impl Record {
         let header = (flags & HEADER_IS_APART == 0).then(|| rest[..usize::from(flags & 15).min(TAIL_BYTES)].to_vec());
         let digests = (flags & HAS_DIGESTS != 0).then_some(Digests { identity, rights, xattrs, layout });
         let seal = Seal { version, digests, names: (flags & HAS_NAMES != 0).then(|| rest.get_u64_le()) };
-        let is_valid = crc(&value[..CHECKED_BYTES]) == value[CHECKED_BYTES..];
+        let is_valid = check_bytes(&value[..CHECKED_BYTES]) == value[CHECKED_BYTES..];
         // The digests may still show that the layout is whole.
         let damaged = Seal { digests: Some(Digests { rights: 0, ..digests.unwrap_or_default() }), ..BROKEN };
         Some(Self { gfid, seal: Some(if is_valid { seal } else { damaged }), header })
@@ -63,7 +60,7 @@ impl Record {
             None => value.put_slice(self.header.as_deref().unwrap_or_default()),
         }
         value.resize(CHECKED_BYTES, 0);
-        value.extend(crc(&value));
+        value.extend(check_bytes(&value));
         value
     }
 
@@ -74,6 +71,11 @@ impl Record {
         }
     }
 
+    /// The size in the checksum header of the file with this record.
+    pub fn size(self, at: At<'_>) -> Res<Option<u64>> {
+        Ok(resolve_header(self.header, at)?.and_then(|header| header_content(&header).0))
+    }
+
     pub fn write(&self, at: At<'_>) -> Res<()> {
         at.set_xattr(XATTR_GFID.as_bytes(), &self.encode(), 0)
     }
@@ -81,7 +83,11 @@ impl Record {
 
 /// A file's checksum header, wherever it is.
 pub fn read_header(at: At<'_>) -> Res<Option<Vec<u8>>> {
-    match Record::read(at)?.and_then(|record| record.header) {
+    resolve_header(Record::read(at)?.and_then(|record| record.header), at)
+}
+
+fn resolve_header(in_record: Option<Vec<u8>>, at: At<'_>) -> Res<Option<Vec<u8>>> {
+    match in_record {
         Some(header) => Ok(Some(header).filter(|header| !header.is_empty())),
         None => sys::except(Errno::ENODATA, at.get_xattr(XATTR_CHECKSUMS.as_bytes())),
     }

@@ -3,6 +3,7 @@
 
 use super::digests::compute;
 use super::record::{Record, TAIL_BYTES};
+use super::versions::VersionCache;
 use crate::store::XATTR_CHECKSUMS;
 use crate::store::dir::namespace::far::name_of;
 use crate::store::dir::sys::{self, At, Res};
@@ -15,45 +16,61 @@ pub fn entry_hash(path: &[u8], gfid: Gfid) -> u64 {
     name_hash(name_of(path), gfid)
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Default)]
 pub struct Sealer {
     /// New objects get seals.
     pub is_on: bool,
     pub stamp: Stamp,
+    pub versions: VersionCache,
 }
 
 impl Sealer {
-    const fn stamped(self, seal: Seal) -> Seal {
-        match self.stamp {
-            Stamp::Operation(version) => Seal { version, ..seal },
-            Stamp::Keep => seal,
-            Stamp::Unknown => Seal { version: 0, ..seal },
-        }
+    /// Writes a record, and caches its version.
+    pub fn write(&self, at: At<'_>, record: &Record) -> Res<()> {
+        record.write(at)?;
+        record.seal.inspect(|seal| self.versions.put(record.gfid, seal.version));
+        Ok(())
+    }
+
+    /// Writes a record with the stamp of the present change. A copy that has lost a write keeps its version,
+    /// so that it still loses against the others.
+    fn write_stamped(&self, at: At<'_>, mut record: Record) -> Res<()> {
+        let Some(seal) = &mut record.seal else { return record.write(at) };
+        seal.version = match self.stamp {
+            Stamp::Operation(version) if self.versions.lost(record.gfid, seal.version).is_none() => version,
+            Stamp::Operation(_) | Stamp::Keep => return record.write(at),
+            Stamp::Unknown => 0,
+        };
+        self.write(at, &record)
+    }
+
+    /// See [`VersionCache::lost`].
+    pub fn lost_version(&self, record: &Record) -> Option<u64> {
+        self.versions.lost(record.gfid, record.seal?.version)
     }
 
     /// Gives its gfid to a new object, which has no names and no extended attributes yet.
-    pub fn create(self, gfid: Gfid, at: At<'_>) -> Res<()> {
+    pub fn create(&self, gfid: Gfid, at: At<'_>) -> Res<()> {
         let seal = |stat| {
             let digests = Some(compute(gfid, at, &stat, false)?);
-            Ok(self.stamped(Seal { version: 0, digests, names: sys::is_dir(&stat).then_some(0) }))
+            let version = if let Stamp::Operation(version) = self.stamp { version } else { 0 };
+            Ok(Seal { version, digests, names: sys::is_dir(&stat).then_some(0) })
         };
-        Record { gfid, seal: self.is_on.then(|| at.stat().and_then(seal)).transpose()?, header: Some(Vec::new()) }.write(at)
+        self.write(at, &Record { gfid, seal: self.is_on.then(|| at.stat().and_then(seal)).transpose()?, header: Some(Vec::new()) })
     }
 
     /// Runs a change of a directory's names. `difference` is the sum of those that it adds and removes if it succeeds.
-    pub fn change_names<T>(self, dir: &File, difference: u64, change: impl FnOnce() -> Res<T>) -> Res<T> {
+    pub fn change_names<T>(&self, dir: &File, difference: u64, change: impl FnOnce() -> Res<T>) -> Res<T> {
         let at = At::Fd(dir);
         let Some(record @ Record { seal: Some(seal), .. }) = Record::read(at)? else { return change() };
-        Record { seal: Some(self.stamped(Seal { names: None, ..seal })), ..record.clone() }.write(at)?;
+        Record { seal: Some(Seal { names: None, ..seal }), ..record.clone() }.write(at)?;
         let result = change();
-        let seal = if result.is_ok() { self.stamped(Seal { names: seal.names.map(|sum| sum ^ difference), ..seal }) } else { seal };
-        // After a failure that part stays unknown.
-        let _ = Record { seal: Some(seal), ..record }.write(at);
+        self.finish(at, record, result.is_ok().then(|| Seal { names: seal.names.map(|sum| sum ^ difference), ..seal }));
         result
     }
 
     /// The same for a rename. The two directories may be the same.
-    pub fn move_names<T>(self, [from, to]: [(Gfid, &File, u64); 2], change: impl FnOnce() -> Res<T>) -> Res<T> {
+    pub fn move_names<T>(&self, [from, to]: [(Gfid, &File, u64); 2], change: impl FnOnce() -> Res<T>) -> Res<T> {
         if from.0 == to.0 {
             self.change_names(from.1, from.2 ^ to.2, change)
         } else {
@@ -62,7 +79,7 @@ impl Sealer {
     }
 
     /// Runs a change of the mode, the owner or extended attributes.
-    pub fn change_attributes<T>(self, at: At<'_>, change: impl FnOnce() -> Res<T>) -> Res<T> {
+    pub fn change_attributes<T>(&self, at: At<'_>, change: impl FnOnce() -> Res<T>) -> Res<T> {
         let Some(record @ Record { gfid, seal: Some(seal), .. }) = Record::read(at)? else { return change() };
         let actual = || compute(gfid, at, &at.stat()?, true);
         let before = actual()?;
@@ -74,18 +91,21 @@ impl Sealer {
                 |part: fn(Digests) -> u32| part(recorded) ^ if part(after) == part(recorded) { 0 } else { part(before) ^ part(after) };
             Digests { rights: next(|d| d.rights), xattrs: next(|d| d.xattrs), layout: next(|d| d.layout), ..recorded }
         });
-        let seal = if before == after { seal } else { self.stamped(Seal { digests, ..seal }) };
-        let _ = Record { seal: Some(seal), ..record }.write(at);
+        self.finish(at, record, (before != after).then_some(Seal { digests, ..seal }));
         result
     }
 
-    pub fn touch(self, at: At<'_>) -> Res<()> {
-        let Some(record @ Record { seal: Some(seal), .. }) = Record::read(at)? else { return Ok(()) };
-        Record { seal: Some(self.stamped(seal)), ..record }.write(at)
+    /// Records the `changed` seal, or else the old one again. If that fails, the part stays unknown.
+    fn finish(&self, at: At<'_>, old: Record, changed: Option<Seal>) {
+        let _ = if changed.is_some() { self.write_stamped(at, Record { seal: changed, ..old }) } else { old.write(at) };
+    }
+
+    pub fn touch(&self, at: At<'_>) -> Res<()> {
+        Record::read(at)?.filter(|record| record.seal.is_some()).map_or(Ok(()), |record| self.write_stamped(at, record))
     }
 
     /// Stores a file's checksum header, which changes with its size. An empty one is none.
-    pub fn set_header(self, at: At<'_>, header: &[u8]) -> Res<()> {
+    pub fn set_header(&self, at: At<'_>, header: &[u8]) -> Res<()> {
         let set_apart = |header: &[u8]| match header {
             [] => sys::except(Errno::ENODATA, at.remove_xattr(XATTR_CHECKSUMS.as_bytes())).map(drop),
             _ => at.set_xattr(XATTR_CHECKSUMS.as_bytes(), header, 0),
@@ -95,7 +115,7 @@ impl Sealer {
         if !fits {
             set_apart(header)?;
         }
-        Record { gfid, seal: Some(self.stamped(seal)), header: fits.then(|| header.to_vec()) }.write(at)?;
+        self.write_stamped(at, Record { gfid, seal: Some(seal), header: fits.then(|| header.to_vec()) })?;
         if fits && old.is_none() { set_apart(&[]) } else { Ok(()) }
     }
 }

@@ -1,7 +1,7 @@
 //! Seals and held objects.
 
 use super::*;
-use crate::store::seals::{Evidence, Retention, SealCall, SealReturn, SealStore};
+use crate::store::seals::{Evidence, Retention, SealCall, SealReturn, SealStore, Stamp};
 use std::os::unix::fs::PermissionsExt;
 
 fn evidence(b: &mut InDir, gfid: Gfid) -> Evidence {
@@ -109,4 +109,25 @@ fn an_index_entry_with_a_damaged_name_is_replaced() {
     std::fs::rename(&entry, entry.with_file_name("damaged")).unwrap();
     assert!(evidence(&mut b, id(1)).is_verified());
     assert_eq!(b.store().heal_stat(id(3)).map(|(attr, _)| attr.nlink), Ok(1));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_copy_that_has_lost_a_write_stays_behind_through_later_changes() {
+    let mut b = sealed();
+    let apply = |b: &mut InDir, seq, key| {
+        *b.store().stamp() = Stamp::Operation(seq);
+        b.store().apply(&set_xattr(id(3), key), &CTX).unwrap();
+    };
+    apply(&mut b, 1, "user.b");
+    let (file, mut record) = (b.path().join("d/f"), [0; 64]);
+    let len = rustix::fs::getxattr(&file, crate::store::XATTR_GFID, &mut record).unwrap();
+    apply(&mut b, 2, "user.lost");
+    assert!(!b.store().is_broken(id(3), true));
+    rustix::fs::removexattr(&file, "user.lost").unwrap();
+    rustix::fs::setxattr(&file, crate::store::XATTR_GFID, &record[..len], rustix::fs::XattrFlags::empty()).unwrap();
+    apply(&mut b, 3, "user.c");
+    let found = evidence(&mut b, id(3));
+    assert_eq!((found.is_verified(), found.recorded().version, found.lost_version), (true, 1, Some(2)));
+    assert!(b.store().is_broken(id(3), false));
 }
