@@ -106,17 +106,6 @@ impl Arbitration {
         self.copies.iter().all(|copy| part(copy) == part(&self.copies[0]))
     }
 
-    /// A copy that has never got the write which another one has lost is no better.
-    fn mark_outdated(&mut self) {
-        let Some((value, lost)) =
-            self.copies.iter().find(|copy| copy.has_lost_write()).map(|copy| (copy.value(), copy.evidence.lost_version))
-        else {
-            return;
-        };
-        let outdated = self.copies.iter_mut().filter(|copy| copy.value() == value && Some(copy.evidence.recorded().version) < lost);
-        outdated.for_each(|copy| copy.evidence.lost_version = lost);
-    }
-
     /// `None`: the copies are observed again.
     fn plan(&mut self, cx: &mut Cx) -> Option<Outcome> {
         let may_differ = !self.all_have_the_same(|copy| copy.info.as_ref().map(|info| (info.attr.size, info.attr.mtime)));
@@ -124,7 +113,6 @@ impl Arbitration {
             self.observe();
             return None;
         }
-        self.mark_outdated();
         // That another copy is absent does not make a damaged one superfluous.
         let is_safe = |verdict: &Verdict| self.copies[verdict.winner()].info.is_some() || !self.copies.iter().any(Observation::is_damaged);
         let candidates: Vec<_> = self.copies.iter().map(|copy| copy.candidate(copy.value())).collect();
