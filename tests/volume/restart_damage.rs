@@ -55,3 +55,14 @@ fn a_new_copy_does_not_hide_a_lost_name() {
     let scrub = host.output(&["volume", "scrub", "rep", "--wait"]);
     assert!(!scrub.status.success() && text(&scrub.stderr).contains("names: /dir"), "{scrub:?}");
 }
+
+#[test]
+fn a_brick_repairs_the_last_copy_before_it_is_replaced() {
+    let lab = Lab::with_volume();
+    let host = &lab.hosts[2];
+    write_durably(&host.mount("h3", "rep", "mnt").join("file"), &[7; 20_000]).expect("write");
+    stop_and_start(&lab, || {});
+    rot(&lab.brick_dir(0).join("file"), 5000);
+    host.ok(&["volume", "replace-brick", "rep", &lab.hosts[1].brick_name("brick"), &lab.hosts[1].brick_name("new"), "commit", "force"]);
+    assert!(fs::read(host.mount("h3", "rep", "mnt").join("file")).expect("read") == [7; 20_000]);
+}

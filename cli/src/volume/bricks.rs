@@ -1,5 +1,6 @@
 //! `volume replace-brick`, `reset-brick`, `add-brick`, `remove-brick`.
 
+use super::last_copy::ScrubFirst;
 use super::rebalance;
 use crate::Context_;
 use crate::mistyped::did_you_mean;
@@ -64,7 +65,7 @@ fn healing(name: &str) -> String {
     format!("; `brickraft volume heal {name} info` shows the heal progress")
 }
 
-pub(super) fn replace(c: &Context_, name: &str, words: &[String]) -> Result<()> {
+pub(super) fn replace(c: &Context_, name: &str, words: &[String], scrub: ScrubFirst) -> Result<()> {
     let wrong = |e: anyhow::Error| anyhow!("volume replace-brick: {e}");
     let read = read(words, &["start", "status", "pause", "abort", "commit", "force"]).map_err(wrong)?;
     let [old, new] = &read.bricks[..] else {
@@ -75,11 +76,12 @@ pub(super) fn replace(c: &Context_, name: &str, words: &[String]) -> Result<()> 
         "volume replace-brick: add `commit force` at the end: brickraft volume replace-brick {name} {old} {new} commit force"
     );
     ensure!(old != new, "volume replace-brick: to reuse the same directory, run `brickraft volume reset-brick {name} {old} commit force`");
+    scrub.run(c, name, &read.bricks[..1])?;
     let ask = Ask::VolumeReplaceBrick { name: name.to_owned(), old: old.clone(), new: new.clone() };
     done(c, "replace-brick", &ask, &format!(": replace-brick commit force operation successful{}", healing(name)))
 }
 
-pub(super) fn reset(c: &Context_, name: &str, words: &[String]) -> Result<()> {
+pub(super) fn reset(c: &Context_, name: &str, words: &[String], scrub: ScrubFirst) -> Result<()> {
     let read = read(words, &["start", "commit", "force"]).map_err(|e| anyhow!("volume reset-brick: {e}"))?;
     let brick = match &read.bricks[..] {
         [brick] => brick,
@@ -102,6 +104,7 @@ pub(super) fn reset(c: &Context_, name: &str, words: &[String]) -> Result<()> {
         ["commit"] | ["commit", "force"] => (false, format!(": reset-brick commit operation successful{}", healing(name))),
         _ => bail!("volume reset-brick: add `start` at the end, and `commit force` once the disk is back"),
     };
+    start.then(|| scrub.run(c, name, &read.bricks[..1])).transpose()?;
     done(c, "reset-brick", &Ask::VolumeResetBrick { name: name.to_owned(), brick: brick.clone(), start }, &said)
 }
 
@@ -120,7 +123,7 @@ pub(super) fn add(c: &Context_, name: &str, words: &[String]) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn remove(c: &Context_, name: &str, words: &[String], wait: bool) -> Result<()> {
+pub(super) fn remove(c: &Context_, name: &str, words: &[String], scrub: ScrubFirst, wait: bool) -> Result<()> {
     let read = read(words, &["start", "status", "stop", "commit", "force"]).map_err(|e| anyhow!("volume remove-brick: {e}"))?;
     let verbs: Vec<&str> = read.verbs.iter().map(String::as_str).collect();
     let bricks = read.bricks.join(" ");
@@ -150,6 +153,7 @@ pub(super) fn remove(c: &Context_, name: &str, words: &[String], wait: bool) -> 
             if !c.confirm("Files that only these bricks hold will be gone from the volume. Do you want to continue?")? {
                 return Ok(());
             }
+            read.replica.map(|_| scrub.run(c, name, &read.bricks)).transpose()?;
             let ask = Ask::VolumeRemoveBrick { name: name.to_owned(), replica: read.replica, bricks: read.bricks };
             let answer: Value = c.ask(&ask).map_err(|e| anyhow!("volume remove-brick: failed: {e}"))?;
             let kept = "; the files stay in the directory, and `add-brick` can reuse them";

@@ -5,6 +5,7 @@ mod check;
 mod detail;
 mod geo;
 mod health;
+mod last_copy;
 mod options;
 mod profile;
 mod quota;
@@ -23,6 +24,7 @@ use brickraft_fs::level::FormatLevel;
 use brickraft_management::level::LevelRequest;
 use brickraft_management::protocol::{Ask, ClientStatus, VolumeInfo};
 use clap::Subcommand;
+use last_copy::ScrubFirst;
 use serde_json::Value;
 use wait::Wait;
 
@@ -93,6 +95,8 @@ pub(crate) enum Volume {
         name: String,
         #[arg(hide = true)]
         words: Vec<String>,
+        #[command(flatten)]
+        scrub: ScrubFirst,
     },
     /// Take a brick offline for disk maintenance, and bring it back in the same directory
     #[command(name = "reset-brick", override_usage = "brickraft volume reset-brick NAME HOST:/DIR start | commit force")]
@@ -101,6 +105,8 @@ pub(crate) enum Volume {
         name: String,
         #[arg(hide = true)]
         words: Vec<String>,
+        #[command(flatten)]
+        scrub: ScrubFirst,
     },
     /// Add capacity or increase the replica count
     #[command(
@@ -129,6 +135,8 @@ pub(crate) enum Volume {
         name: String,
         #[arg(hide = true)]
         words: Vec<String>,
+        #[command(flatten)]
+        scrub: ScrubFirst,
         #[command(flatten)]
         wait: Wait,
     },
@@ -293,10 +301,10 @@ pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
             c.print.show(&names, |n| if n.is_empty() { NO_VOLUMES.into() } else { n.join("\n") });
             Ok(())
         }
-        Volume::ReplaceBrick { name, words } => bricks::replace(c, name, words),
-        Volume::ResetBrick { name, words } => bricks::reset(c, name, words),
+        Volume::ReplaceBrick { name, words, scrub } => bricks::replace(c, name, words, *scrub),
+        Volume::ResetBrick { name, words, scrub } => bricks::reset(c, name, words, *scrub),
         Volume::AddBrick { name, words } => bricks::add(c, name, words),
-        Volume::RemoveBrick { name, words, wait } => bricks::remove(c, name, words, wait.wait),
+        Volume::RemoveBrick { name, words, scrub, wait } => bricks::remove(c, name, words, *scrub, wait.wait),
         Volume::Rebalance { name, words, wait } => rebalance::run(c, name, words, wait.wait),
         Volume::Heal { name, words, wait } => health::heal(c, name, words, wait.wait),
         Volume::Check { name, repair } => check::run(c, name, *repair),

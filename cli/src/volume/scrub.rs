@@ -26,8 +26,16 @@ pub(super) fn check_started(report: &HealReport) -> Result<()> {
     Ok(())
 }
 
-/// Follows the scrub whose request was answered with `first`. It is repeated if a primary moves or a brick returns meanwhile.
+/// Follows the scrub whose request was answered with `first`, and prints its outcome.
 pub(super) fn wait(c: &Context_, first: &HealReport) -> Result<()> {
+    let (last, failures) = complete(c, first)?;
+    c.print.show(&last, heal_text);
+    ensure!(failures.is_empty(), "volume scrub: {}: failed: {}", first.name, failures.join("; "));
+    Ok(())
+}
+
+/// Returns the last report and the [`failures`]. The scrub is repeated if a primary moves or a brick returns meanwhile.
+pub(super) fn complete(c: &Context_, first: &HealReport) -> Result<(HealReport, Vec<String>)> {
     let (name, mut first, mut last) = (&first.name, first.clone(), follow(c, first)?);
     for _ in 1..ATTEMPTS_MAX {
         let is_covered =
@@ -39,10 +47,8 @@ pub(super) fn wait(c: &Context_, first: &HealReport) -> Result<()> {
         first = c.ask(&Ask::VolumeScrub { name: name.clone() }).map_err(|e| anyhow!("volume scrub: {name}: failed: {e}"))?;
         last = follow(c, &first)?;
     }
-    c.print.show(&last, heal_text);
     let failures = failures(&first, &last);
-    ensure!(failures.is_empty(), "volume scrub: {name}: failed: {}", failures.join("; "));
-    Ok(())
+    Ok((last, failures))
 }
 
 /// Returns the last report.
