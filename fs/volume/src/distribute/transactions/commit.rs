@@ -146,7 +146,21 @@ impl<V: Translator> Transactions<V> {
     /// The same for one intent, of which any part may have been done before, or is done by somebody else meanwhile.
     pub(super) fn apply(&self, caller: &Caller, intent: &Intent, committed: bool) -> Result<(), Errno> {
         let slot = intent.slot().ok_or(Errno::EINVAL)?;
-        for (fop, token) in steps(intent, slot, committed) {
+        let steps = steps(intent, slot, committed);
+        let (changes, end) = steps.split_at(steps.len() - 1);
+        // A power cut between two requests can undo the changes, and only the intent would bring them back.
+        self.send_steps(caller, intent, changes)?;
+        self.retry(caller, || {
+            if_any(self.router.send(caller, intent.gfid, sync(Gfid::FAR)))?;
+            if self.send_steps(caller, intent, changes)? { Err(CHANGED) } else { Ok(()) }
+        })?;
+        self.send_steps(caller, intent, end).map(drop)
+    }
+
+    /// Sends them one by one. Returns whether any of them was still to be done.
+    fn send_steps(&self, caller: &Caller, intent: &Intent, steps: &[Fenced]) -> Result<bool, Errno> {
+        let (slot, mut has_changed) = (intent.slot().ok_or(Errno::EINVAL)?, false);
+        for (fop, token) in steps.iter().cloned() {
             // A server of an earlier release may have let somebody else take the name.
             if let Fop::Rename { parent, name, flags: RENAME_NOREPLACE, .. } = &fop
                 && self.router.holder(caller, intent.gfid, (*parent, name.clone()), token)? != slot.holder.map(|holder| holder.gfid)
@@ -155,10 +169,10 @@ impl<V: Translator> Transactions<V> {
             }
             match if_any(self.router.send(caller, intent.gfid, (fop, token))) {
                 Err(Errno::ESTALE) => break,
-                other => drop(other?),
+                other => has_changed |= other?.is_some(),
             }
         }
-        Ok(())
+        Ok(has_changed)
     }
 
     /// Whether the transaction with this [`Intent::pointer`] has committed. It is aborted if it has not. The answer is durable.
