@@ -28,6 +28,10 @@ class Violation(NamedTuple):
     detail: str
 
 
+def is_wrong_data(kind: str, detail: str) -> bool:
+    return kind == "wrong" and detail.startswith("data ")
+
+
 def read_copy(brick: str) -> Copy:
     return {path: entry.replicated() for path, entry in objects(walk(directory(brick))).items()}
 
@@ -50,6 +54,8 @@ class Checks:
         self.good = {brick: read_copy(brick) for brick in bed.bricks(0) if brick != bed.victim}
         # Specimens whose content is unknown, because a change has failed.
         self.unknown: set[str] = set()
+        # What the first read of a volume with one copy has found. It counts unless the scrub reports its specimen.
+        self.pending: list[Violation] = []
 
     def allows_eio(self, owner: str) -> bool:
         return not self.is_decidable and bool({owner, SHARED} & self.damaged)
@@ -63,8 +69,13 @@ class Checks:
                 is_excused = self.allows_eio(owner) and owner in reported
                 # Without a seal, only a scrub compares all attributes.
                 is_excused |= not self.is_sealed and when == AT_FIRST and bool({owner, SHARED} & self.damaged)
-                found = [it for it in result.result() if not is_excused or (it[0] == "wrong" and it[1].startswith("data "))]
-                yield from (Violation(owner, kind, f"{when}, {detail}") for kind, detail in found)
+                found = [it for it in result.result() if not is_excused or is_wrong_data(*it)]
+                for kind, detail in found:
+                    violation = Violation(owner, kind, f"{when}, {detail}")
+                    if when == AT_FIRST and not self.good and self.allows_eio(owner) and not is_wrong_data(kind, detail):
+                        self.pending.append(violation)
+                    else:
+                        yield violation
 
     def change(self) -> Iterator[Violation]:
         with self.bed.mounted():
@@ -147,12 +158,13 @@ class Checks:
                 held = [directory(brick) / ".brickraft/held" for brick in bed.bricks(0)]
                 bed.wait_for("held/ to drain", lambda: not any(entry.gfid for it in held for entry in walk(it).values()), 1)
         yield from self.compare_copies(use in ("change", "rebalance"), reported := self.reported())
+        yield from (it for it in self.pending if it.owner not in reported)
         # Otherwise the copies are equal, and one of them speaks for all.
         if reported or not self.good:
             yield from self.read("after a scrub", reported=reported)
         if self.good and SHARED not in reported:
             others = [brick for group in range(bed.groups) for brick in bed.bricks(group) if not brick.startswith(f"{VICTIM}:")]
-            bed.volume("remove-brick", "replica", 1, *others, "force")
+            bed.volume("remove-brick", "replica", 1, *others, "force", "--no-scrub")
             yield from self.read("from the repaired brick alone", reported)
 
     def run(self, use: str) -> Iterator[Violation]:

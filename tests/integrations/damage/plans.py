@@ -15,7 +15,7 @@ CASES_MAX = 150
 APART = {"none", "unreadable"}
 SAMPLE = [
     Scenario("primary", "power-cut", "read", 3, LEVELS[0]),
-    Scenario("secondary", "dirty", "scrub", 2, LEVELS[0]),
+    Scenario("secondary", "dirty", "list", 3, LEVELS[0]),
 ]
 # A heal must not spread these to the good copies. They are in each scenario of the sample.
 REGRESSIONS = [

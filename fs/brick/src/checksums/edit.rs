@@ -143,7 +143,7 @@ impl FileSums<'_, dyn SumStore + '_> {
     /// The checksum of a block after a piece is written into it, and whether the block will match it.
     fn sum_after(&mut self, offset: u64, piece: &[u8], old: u32) -> Res<(u32, bool)> {
         let (block, within) = (offset / BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
-        if within == 0 && (piece.len() == ZEROS.len() || offset + piece.len() as u64 >= self.size) {
+        if within == 0 && (piece.len() == ZEROS.len() || offset + piece.len() as u64 >= self.full_size()) {
             return Ok((block_sum(piece), true));
         }
         let mut content = ZEROS;

@@ -54,9 +54,14 @@ impl<'a, S: SumSource + ?Sized> FileSums<'a, S> {
         self.wrong_size().is_some_and(|recorded| !((is_chunk(self.gfid) && self.size < recorded) || is_safe(self.size, recorded)))
     }
 
+    /// The file's size, with any end that it has lost.
+    pub fn full_size(&self) -> u64 {
+        self.size.max(self.wrong_size().unwrap_or(0))
+    }
+
     /// The blocks that the file has or should have.
     pub fn block_count(&self) -> u64 {
-        self.size.max(self.wrong_size().unwrap_or(0)).div_ceil(BLOCK_BYTES)
+        self.full_size().div_ceil(BLOCK_BYTES)
     }
 
     /// A page of the companion that the disk cannot read has no valid checksums.

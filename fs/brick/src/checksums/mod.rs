@@ -141,8 +141,10 @@ impl Checksums {
             Fop::Append { .. } => Some(Edit::Write { offset: file.size, data }),
             _ => Edit::of(fop).map(|(_, edit)| edit),
         };
+        // A truncation gives up a lost end, and a write does not.
+        let size = if matches!(edit, Some(Edit::Write { .. })) { file.full_size() } else { file.size };
         let Some(bytes) = edit.map(|edit| edit.effect(file.size).0).filter(|bytes| !bytes.is_empty()) else { return Ok(false) };
-        let edges = [bytes.start].into_iter().chain((bytes.end < file.size).then_some(bytes.end));
+        let edges = [bytes.start].into_iter().chain((bytes.end < size).then_some(bytes.end));
         for block in edges.filter(|at| at % BLOCK_BYTES != 0).map(|at| at / BLOCK_BYTES) {
             if file.compute(block..block + 1).and_then(|actual| file.compare(block, &actual))?[0].state == BlockState::Bad {
                 suspects.add_bad(gfid, block);

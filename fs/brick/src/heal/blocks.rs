@@ -189,8 +189,8 @@ impl Copies {
     }
 
     /// Heals a window in which the source has bad blocks. One that the target cannot repair is copied as a bad block, unless the target
-    /// has the same version of it.
-    async fn salvage(&self, _: Permit, window: Range<u64>, may_be_written: bool) -> Result<(), Errno> {
+    /// has the same version of it. Before the first good block is replaced in that way, the `holder` puts the target's file aside.
+    async fn salvage(&self, _: Permit, window: Range<u64>, may_be_written: bool, holder: &mut Option<&Cx>) -> Result<(), Errno> {
         let reports = self.check(&window).await?;
         let bad = pairs(window.start, &reports).filter(|(_, [source, _])| source.state == BlockState::Bad);
         let repairs =
@@ -208,6 +208,9 @@ impl Copies {
                 // Nothing tells whether the target is outdated, and it may have the only copy.
                 return Err(Errno::EIO);
             } else if source.stored != target.stored || source.stored == NO_SUM {
+                if let Some(cx) = holder.take_if(|_| target.state == BlockState::Good) {
+                    hold_briefly(cx, gfid).await;
+                }
                 let fetch = (source.actual != NO_SUM).then(|| self.report(0, BlockCall::Fetch(block..block + 1)));
                 let data = if let Some(fetch) = fetch { Some(padded(&fetch.await?.data, 1)) } else { None };
                 let sum = if source.stored == NO_SUM { INVALID_SUM } else { source.stored };
@@ -308,7 +311,7 @@ pub(super) async fn copy_file(
         ranges.push((source.attr.size.min(wrong_size.unwrap_or(size)), u64::MAX));
         source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
     }
-    if let Some(target) = target.filter(|_| cx.restart.is_some()) {
+    if let Some(target) = target.filter(|_| cx.absence.is_restart) {
         let mut has_rest = false;
         // The copier compares whole chunks.
         let chunks = ranges
@@ -323,12 +326,12 @@ pub(super) async fn copy_file(
     }
     // Without a journal's ranges, an equal mtime is the only sign that nothing was written while the target was away.
     let is_idle = ranges.contains(&(0, u64::MAX)) && target.is_some_and(|target| target.attr.mtime == source.attr.mtime);
-    let may_be_written = cx.loss != Loss::Ignore && !is_idle;
+    let (may_be_written, mut holder) = (cx.loss != Loss::Ignore && !is_idle, Some(cx));
     let skipped = cx.copier(permit).copy_readable(&source, target, &ranges).await?;
     for blocks in skipped.iter().map(|(start, end)| blocks_of(*start, end - start)) {
         for first in blocks.clone().step_by(WINDOW_BLOCKS as usize) {
             // As a race, a failure would be left to a later round, which may not cover this range.
-            let salvaged = copies.salvage(permit, first..blocks.end.min(first + WINDOW_BLOCKS), may_be_written).await;
+            let salvaged = copies.salvage(permit, first..blocks.end.min(first + WINDOW_BLOCKS), may_be_written, &mut holder).await;
             salvaged.map_err(|error| if matches!(error, Errno::ESTALE | Errno::EINVAL) { Errno::EIO } else { error })?;
         }
     }

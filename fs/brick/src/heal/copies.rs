@@ -9,7 +9,7 @@ use super::seals::{self, inspect, inspect_fully};
 use super::task::{Task, Work};
 use super::wire::{self, Side, Wire};
 use crate::checksums::calls::{BlockCall, Report};
-use crate::store::seals::{Evidence, Retention, SealCall};
+use crate::store::seals::{Evidence, Retention, Seal, SealCall};
 use brickraft_copy::content::{ContentSum, UNREADABLE};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use bytes::Bytes;
@@ -67,11 +67,11 @@ impl Observation {
 
     /// Whether it is a valid copy of an earlier state.
     pub fn has_lost_write(&self) -> bool {
-        self.evidence.lost_version.is_some() && !self.evidence.is_broken()
+        self.evidence.has_lost_write && !self.evidence.is_broken()
     }
 
     pub fn is_damaged(&self) -> bool {
-        self.has_errors || self.evidence.is_broken() || self.evidence.lost_version.is_some()
+        self.has_errors || self.evidence.is_damaged()
     }
 
     pub fn candidate<V>(&self, value: Option<V>) -> Candidate<V> {
@@ -81,7 +81,8 @@ impl Observation {
             Integrity::Unverified if self.matches_signature => Integrity::Verified,
             integrity => integrity,
         };
-        Candidate { version: self.evidence.recorded().version, ..Candidate::new(value, integrity, Standing::Current) }
+        let Seal { version, is_unconfirmed, .. } = self.evidence.recorded();
+        Candidate { version, is_unconfirmed, ..Candidate::new(value, integrity, Standing::Current) }
     }
 
     async fn take(&mut self, cx: &Cx, gfid: Gfid, reads_data: bool) -> Result<(), Errno> {

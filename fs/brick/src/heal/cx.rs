@@ -1,7 +1,7 @@
 //! What the parts of a heal share: the way to both bricks, the plan, the counts, and what is still to be looked at.
 
 use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER, Signature};
-use super::healer::{ChangedNames, Direction, HealPlan, Progress, Restart};
+use super::healer::{Absence, ChangedNames, Direction, HealPlan, Progress};
 use super::judge::Permit;
 use super::leg::Span;
 use super::loss::{Loss, Restored};
@@ -63,7 +63,7 @@ pub(super) struct Cx {
     pub loss: Loss,
     /// The two bricks are in sync, so any difference is damage.
     pub is_repair: bool,
-    pub restart: Option<Arc<Restart>>,
+    pub absence: Arc<Absence>,
     /// See [`super::Healer::damaged`].
     pub damaged: Arc<Mutex<Vec<Gfid>>>,
     pub restored: Restored,
@@ -93,7 +93,7 @@ impl Cx {
             span: Span::default(),
             loss: Loss::Ignore,
             is_repair: false,
-            restart: None,
+            absence: Arc::default(),
             damaged: Arc::default(),
             restored: Restored::default(),
             state: Arc::default(),
@@ -152,7 +152,12 @@ impl Cx {
 
     /// Whether the target was in sync at a restart, and the object has not changed since.
     pub fn is_current_at_target(&self, gfid: Gfid) -> bool {
-        self.restart.as_ref().and_then(|restart| restart.changed.as_ref()).is_some_and(|changed| !changed.contains(&gfid))
+        self.absence.is_restart && self.is_unchanged(gfid)
+    }
+
+    /// Whether no operation has changed the object since the target was in sync.
+    pub fn is_unchanged(&self, gfid: Gfid) -> bool {
+        self.absence.changed.as_ref().is_some_and(|changed| !changed.contains(&gfid))
     }
 
     pub fn note_damaged(&self, gfid: Gfid) {

@@ -92,9 +92,12 @@ impl HealPlan {
     }
 }
 
-/// The target was in sync when the source's last process ended, so it has all that was synced until then.
-pub(crate) struct Restart {
-    /// The objects that have changed since, if that is known.
+/// What is known of the time since the target was in sync.
+#[derive(Default)]
+pub(crate) struct Absence {
+    /// It began when the source's last process ended, so the target has all that was synced until then.
+    pub is_restart: bool,
+    /// The objects that have changed in it, if that is known.
     pub changed: Option<BTreeSet<Gfid>>,
 }
 
@@ -166,23 +169,23 @@ impl Healer {
 
     /// The same, and it compares `names` too. Their directories must be items of the plan.
     pub(crate) fn with_names(direction: Direction, plan: HealPlan, names: ChangedNames, loss: Loss) -> Self {
-        Self::with(direction, plan, names, (loss, None), None)
+        Self::with(direction, plan, names, (loss, Absence::default()), None)
     }
 
     /// The first round for a brick that returns.
-    pub(crate) fn of_return(plan: HealPlan, names: ChangedNames, loss: Loss, restart: Option<Restart>) -> Self {
-        Self::with(Direction::Push, plan, names, (loss, restart), None)
+    pub(crate) fn of_return(plan: HealPlan, names: ChangedNames, loss: Loss, absence: Absence) -> Self {
+        Self::with(Direction::Push, plan, names, (loss, absence), None)
     }
 
     /// One leg of a full heal of the other brick.
     pub(crate) fn of_leg(leg: Leg, loss: Loss) -> Self {
-        Self::with(Direction::Push, HealPlan::default(), ChangedNames::new(), (loss, None), Some(leg))
+        Self::with(Direction::Push, HealPlan::default(), ChangedNames::new(), (loss, Absence::default()), Some(leg))
     }
 
-    fn with(direction: Direction, plan: HealPlan, names: ChangedNames, (loss, restart): (Loss, Option<Restart>), leg: Option<Leg>) -> Self {
+    fn with(direction: Direction, plan: HealPlan, names: ChangedNames, (loss, absence): (Loss, Absence), leg: Option<Leg>) -> Self {
         let (wire, counts) = (Wire::default(), Arc::new(Mutex::new(Progress::default())));
         let mut cx = Cx::new(wire.clone(), direction, plan, counts.clone());
-        (cx.loss, cx.restart) = (loss, restart.map(Arc::new));
+        (cx.loss, cx.absence) = (loss, Arc::new(absence));
         cx.state().names = names;
         let (copied, refused) = (Arc::clone(cx.copied()), Arc::clone(cx.refused()));
         let damaged = Arc::clone(&cx.damaged);

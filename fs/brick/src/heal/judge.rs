@@ -4,7 +4,7 @@
 //!
 //! | copies | winner |
 //! |---|---|
-//! | current ones, of which some are not in doubt | the verified ones, then the highest version, then the majority, then a present one |
+//! | current ones, of which some are not in doubt | the verified ones, then the highest version, then the majority, then a present one, then a confirmed one |
 //! | only current ones that a crash left in doubt | the source |
 //! | only stale ones | one that has what a current copy has recorded |
 //!
@@ -44,11 +44,13 @@ pub(crate) struct Candidate<V> {
     pub standing: Standing,
     /// 0: unknown.
     pub version: u64,
+    /// See [`Seal::is_unconfirmed`](crate::store::seals::Seal::is_unconfirmed).
+    pub is_unconfirmed: bool,
 }
 
 impl<V> Candidate<V> {
     pub const fn new(value: Option<V>, integrity: Integrity, standing: Standing) -> Self {
-        Self { value, recorded: None, integrity, standing, version: 0 }
+        Self { value, recorded: None, integrity, standing, version: 0, is_unconfirmed: false }
     }
 }
 
@@ -106,12 +108,12 @@ pub(crate) fn judge<V: PartialEq>(copies: &[Candidate<V>]) -> Option<Verdict> {
     } else {
         keep_best(&mut left, |index| copies[index].integrity);
         keep_best(&mut left, |index| (copies[index].integrity, copies[index].standing) == (Integrity::Doubtful, Standing::Source));
-        if left.iter().all(|&index| copies[index].version != 0) {
-            keep_best(&mut left, |index| copies[index].version);
-        }
+        let has_versions = left.iter().all(|&index| copies[index].version != 0);
+        keep_best(&mut left, |index| has_versions.then_some(copies[index].version));
         let voters = left.clone();
         keep_best(&mut left, |index| voters.iter().filter(|&&voter| copies[voter].value == copies[index].value).count());
         keep_best(&mut left, |index| copies[index].value.is_some());
+        keep_best(&mut left, |index| has_versions && !copies[index].is_unconfirmed);
     }
     let first = *left.first()?;
     left.iter().all(|&index| copies[index].value == copies[first].value).then_some(Verdict(first))
@@ -127,11 +129,12 @@ mod tests {
         let candidate = |n: usize| Candidate {
             value: [None, Some(1), Some(2)][n % 3],
             standing: [Source, Current, Stale][n / 3 % 3],
-            version: n as u64 / 9 % 3,
-            integrity: [Damaged, Damaged, Doubtful, Unverified, Verified][n / 27],
-            recorded: (n < 27).then_some(1),
+            version: [0, 1, 2, 2][n / 9 % 4],
+            is_unconfirmed: n / 9 % 4 == 3,
+            integrity: [Damaged, Damaged, Doubtful, Unverified, Verified][n / 36],
+            recorded: (n < 36).then_some(1),
         };
-        (0..135).map(candidate).collect()
+        (0..180).map(candidate).collect()
     }
 
     fn chosen(copies: &[Candidate<u8>]) -> Option<Option<u8>> {
@@ -173,11 +176,12 @@ mod tests {
     fn each_row_of_the_table_goes_before_the_next() {
         let copy = |value, integrity, version| Candidate { version, ..Candidate::new(value, integrity, Current) };
         let (right, wrong) = (Some(1), Some(2));
-        let won_by_the_last: [&[_]; 6] = [
+        let won_by_the_last: [&[_]; 7] = [
             &[copy(wrong, Unverified, 2), copy(right, Verified, 1)],
             &[copy(wrong, Verified, 1), copy(wrong, Verified, 1), copy(right, Verified, 2)],
             &[copy(wrong, Verified, 2), copy(None, Verified, 0), copy(None, Verified, 1)],
             &[copy(None, Unverified, 0), copy(right, Unverified, 0)],
+            &[Candidate { is_unconfirmed: true, ..copy(wrong, Verified, 1) }, copy(right, Verified, 1)],
             &[copy(wrong, Doubtful, 0), Candidate::new(right, Doubtful, Source)],
             &[Candidate { recorded: right, ..copy(wrong, Damaged, 0) }, Candidate::new(right, Unverified, Stale)],
         ];

@@ -84,7 +84,7 @@ pub use calls::{
 pub use changes::{ChangeLimits, ChangeSet};
 pub(crate) use execute::{batch, chunk_sums, inspect};
 pub use execute::{execute, xattr_sum};
-pub(crate) use healer::Restart;
+pub(crate) use healer::Absence;
 pub use healer::{Direction, HealItem, HealPlan, Healer, Progress, Step, heal_objects};
 pub(crate) use leg::Leg;
 pub use loss::Loss;

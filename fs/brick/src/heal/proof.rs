@@ -6,7 +6,7 @@ use super::judge::{Candidate, Integrity, Permit, Standing, judge};
 use super::loss::{Loss, refuse};
 use super::seals::{self, inspect, inspect_fully, integrity};
 use super::wire::Side;
-use crate::store::seals::{Digests, Evidence, Retention, Seal, SealCall, SealReturn, name_hash};
+use crate::store::seals::{Digests, Evidence, FIRST_VERSION, Retention, Seal, SealCall, SealReturn, name_hash};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 
 /// With more names, some subset could match a 64-bit sum by chance.
@@ -29,15 +29,13 @@ fn candidate(found: &Evidence, standing: Standing) -> Candidate<Digests> {
 async fn has_lost_write(cx: &Cx, ours: &Evidence, theirs: &Evidence) -> Result<bool, Errno> {
     let seq = theirs.recorded().version;
     Ok(theirs.is_verified()
-        && (1..seq).contains(&ours.recorded().version)
-        && (ours.lost_version.is_some()
-            || seals::call(cx, cx.source, SealCall::HasApplied { seq }).await? == Some(SealReturn::Answer(true))))
+        && (FIRST_VERSION + 1..seq).contains(&ours.recorded().version)
+        && (ours.has_lost_write || seals::call(cx, cx.source, SealCall::HasApplied { seq }).await? == Some(SealReturn::Answer(true))))
 }
 
 /// Repairs the source's attributes if the target has the recorded ones, or a later version that the source has lost.
-pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Option<&ObjectInfo>) -> Result<Proof, Errno> {
+pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Evidence, target: Option<&ObjectInfo>) -> Result<Proof, Errno> {
     let gfid = source.attr.gfid;
-    let ours = inspect(cx, cx.source, gfid, false).await?;
     let size = |o: &ObjectInfo| (o.attr.kind == FileKind::File).then_some(o.attr.size);
     let key = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum, size(o));
     let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
@@ -57,7 +55,7 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Opti
         cx.note_damaged(gfid);
         return Ok(Proof { permit: None, unmet: None });
     }
-    let is_current = unmet.is_some() && cx.is_current_at_target(gfid);
+    let is_current = unmet.is_some() && cx.is_unchanged(gfid);
     let standing = if has_lost_write || is_current { Standing::Current } else { Standing::Stale };
     let Some(verdict) = judge(&[candidate(&ours, Standing::Source), candidate(&theirs, standing)]) else {
         if ours.is_unreadable() && theirs.is_unreadable() {
@@ -89,6 +87,7 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Opti
                 right.attr.mtime = source.attr.mtime;
                 copier.copy_attributes(&right, Some(source), false).await?;
             }
+            seals::take_version(cx, cx.source, gfid, if has_lost_write { &theirs } else { &ours }).await?;
             *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
             cx.counts().objects_restored += 1;
         }
@@ -134,7 +133,7 @@ pub(super) async fn excuse_unreadable(cx: &Cx) {
         found => found.is_ok(),
     };
     let failed: Vec<_> = lock(cx.refused()).iter().filter(|(_, error)| **error == Errno::EIO).map(|(gfid, _)| *gfid).collect();
-    for gfid in failed.into_iter().filter(|gfid| cx.is_current_at_target(*gfid)) {
+    for gfid in failed.into_iter().filter(|gfid| cx.is_unchanged(*gfid)) {
         if !is_readable(cx.source, gfid).await && is_readable(cx.target, gfid).await {
             lock(cx.refused()).remove(&gfid);
             cx.note_damaged(gfid);
@@ -147,7 +146,7 @@ pub(super) async fn excuse_unreadable(cx: &Cx) {
 pub(super) async fn hold_if_newer(cx: &Cx, source: &Attr, target: &Attr, ranges: &[(u64, u64)]) {
     let is_compared_whole = cx.loss != Loss::Ignore && target.kind == FileKind::File && ranges.contains(&(0, u64::MAX));
     let differs = (source.size, source.mtime) != (target.size, target.mtime);
-    if is_compared_whole && differs && target.size > 0 && (cx.restart.is_some() || target.mtime > source.mtime) {
+    if is_compared_whole && differs && target.size > 0 && (cx.absence.is_restart || target.mtime > source.mtime) {
         hold_briefly(cx, target.gfid).await;
     }
 }

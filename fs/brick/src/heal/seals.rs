@@ -6,7 +6,7 @@ use super::judge::{Integrity, Permit};
 use super::tree::some_entries;
 use super::wire::{PROTOCOL, Side};
 use crate::store::seals::{Evidence, Retention, Seal, SealCall, SealReturn, name_hash};
-use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, if_any};
 
 /// The first byte of a [`SealCall`] in a message. No `HealCall` begins with it.
 const TAG: u8 = 0x40;
@@ -84,16 +84,23 @@ pub(super) async fn renew(cx: &Cx, side: Side, object: &ObjectInfo, mut found: E
     let (gfid, is_dir) = (object.attr.gfid, object.attr.kind == FileKind::Dir);
     if found.seal.is_none() {
         // Only a seal shows whether the object changes meanwhile.
-        if !replace(cx, side, gfid, &found, Seal::default()).await? || !is_dir {
+        if !replace(cx, side, gfid, &found, Seal { version, ..Seal::default() }).await? || !is_dir {
             return Ok(());
         }
         found = inspect_fully(cx, side, gfid, is_dir).await?;
     }
-    if !found.is_verified() || found.lost_version.is_some() || found.recorded().version < version {
-        let seal = Seal { version: version.max(found.recorded().version), digests: None, names: found.names.or(found.recorded().names) };
+    if !found.is_verified() || found.has_lost_write || found.recorded().version < version {
+        let old = found.recorded();
+        let seal = Seal { version: version.max(old.version), digests: None, names: found.names.or(old.names), ..old };
         replace(cx, side, gfid, &found, seal).await?;
     }
     Ok(())
+}
+
+/// One side's copy has become equal to the `source`. Without a version it would tie with a copy that loses a write later.
+pub(super) async fn take_version(cx: &Cx, side: Side, gfid: Gfid, source: &Evidence) -> Result<(), Errno> {
+    let Some(source) = source.seal.filter(|seal| seal.version != 0) else { return Ok(()) };
+    if_any(call(cx, side, SealCall::TakeVersion { gfid, source }).await).map(drop)
 }
 
 /// Seals the names of a directory that a heal has made right.

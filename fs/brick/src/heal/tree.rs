@@ -388,7 +388,7 @@ pub(super) async fn remove(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
             cx.look_at(gfid, true);
             return Ok(());
         }
-        let (parent, entry) = if cx.restart.is_some() { uppermost_missing(cx, parent, entry).await? } else { (parent, entry) };
+        let (parent, entry) = if cx.absence.is_restart { uppermost_missing(cx, parent, entry).await? } else { (parent, entry) };
         if !review_names(cx, parent, vec![&entry], None).await? {
             return Ok(());
         }

@@ -17,7 +17,7 @@ use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
 use crate::store::seals::SealCall;
 use brickraft_copy::attr_differs;
-use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid};
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 
@@ -134,23 +134,26 @@ pub(super) async fn limit_touched(cx: &Cx) -> Result<(), Errno> {
     if cx.state().touched.len() > TOUCHED_MAX { finish_dirs(cx).await } else { Ok(()) }
 }
 
-/// Restores the times (and owners and modes) of directories whose names changed.
+/// Restores the times (and owners, modes and versions) of directories whose names changed.
 async fn finish_dirs(cx: &Cx) -> Result<(), Errno> {
     let touched: Vec<_> = std::mem::take(&mut cx.state().touched).into_iter().collect();
     for part in touched.chunks(ITEMS_MAX) {
         let (source, target) = (stat_each(cx, cx.source, part).await?, stat_each(cx, cx.target, part).await?);
         for (s, t) in source.iter().zip(&target) {
-            if let (Some(s), Some(t)) = (s, t)
-                && attr_differs(&s.attr, &t.attr)
-                && !seals::inspect(cx, cx.source, s.attr.gfid, false).await.is_ok_and(|found| found.is_broken())
-            {
-                let call = HealCall::SetAttr { gfid: s.attr.gfid, attr: ExactAttr::from(&s.attr) };
-                let set = cx.tell(call).await.map(drop);
-                cx.set_aside(s.attr.gfid, set)?;
+            if let (Some(s), Some(t)) = (s, t) {
+                cx.set_aside(s.attr.gfid, finish_dir(cx, &s.attr, &t.attr).await)?;
             }
         }
     }
     Ok(())
+}
+
+async fn finish_dir(cx: &Cx, source: &Attr, target: &Attr) -> Result<(), Errno> {
+    let (gfid, found) = (source.gfid, seals::inspect(cx, cx.source, source.gfid, false).await.unwrap_or_default());
+    if attr_differs(source, target) && !found.is_damaged() {
+        cx.tell(HealCall::SetAttr { gfid, attr: ExactAttr::from(source) }).await?;
+    }
+    seals::take_version(cx, cx.target, gfid, &found).await
 }
 
 type Listed = (Gfid, Option<ObjectInfo>);
@@ -361,7 +364,8 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
     if item.merge && target.is_some() && source.attr.kind == FileKind::Dir {
         return heal_dir(cx, gfid, target.as_ref(), item).await;
     }
-    let Proof { permit, unmet: damage } = verify_source(cx, &mut source, target.as_ref()).await?;
+    let found = seals::inspect(cx, cx.source, gfid, false).await?;
+    let Proof { permit, unmet: damage } = verify_source(cx, &mut source, found, target.as_ref()).await?;
     // The target's link text is damaged. Its names return when their directories are compared.
     if damage.is_none()
         && permit.is_some()
@@ -377,18 +381,28 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
             cx.copier(permit).copy_attributes(&source, target.as_ref(), false).await?;
         }
     } else if let Some(permit) = permit {
+        let mut ranges = item.data.clone();
         if let Some(target) = &target {
             verify_size(cx, &mut source, target).await?;
+            // No journal lists an end that the target has lost, and it must not become a hole.
+            if target.attr.kind == FileKind::File && target.attr.size < source.attr.size {
+                ranges.push((target.attr.size, source.attr.size));
+                join_ranges(&mut ranges, usize::MAX);
+            }
             hold_if_newer(cx, &source.attr, &target.attr, &item.data).await;
         }
-        copy_verified(cx, permit, &source, target.as_ref(), &item.data).await?;
+        copy_verified(cx, permit, &source, target.as_ref(), &ranges).await?;
         if cx.state().unconfirmed_sizes.remove(&gfid) {
             cx.note_damaged(gfid);
             mark_unreadable(cx, cx.source, gfid).await?;
             return mark_unreadable(cx, cx.target, gfid).await;
         }
     }
-    if let Some(digests) = damage { pass_on_damage(cx, gfid, digests).await } else { Ok(()) }
+    match (damage, permit) {
+        (Some(digests), _) => pass_on_damage(cx, gfid, digests).await,
+        (None, Some(_)) => seals::take_version(cx, cx.target, gfid, &found).await,
+        (None, None) => Ok(()),
+    }
 }
 
 /// Its place and its names. The target holds the objects that lose their names, unless [`super::proof::review_names`] has a permit.

@@ -11,6 +11,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 /// Begins the report of a brick that holds objects because of damage.
 pub const HELD: &str = "a repair has put objects aside";
 
+/// The version of an object that has not changed since a scrub gave it a seal. Each operation has a higher one.
+pub const FIRST_VERSION: u64 = 1;
+
 /// One name's part in its directory's sum, which is their XOR.
 pub(crate) fn name_hash(name: &[u8], gfid: Gfid) -> u64 {
     xxh3_64_with_seed(name, xxh3_64(&gfid.0))
@@ -34,6 +37,8 @@ pub struct Digests {
 pub struct Seal {
     /// The sequence number of its last change; 0: unknown.
     pub version: u64,
+    /// That change was made to a copy that had not been compared with another one, and so may have lost an earlier write.
+    pub is_unconfirmed: bool,
     pub digests: Option<Digests>,
     /// The sum of a directory's names.
     pub names: Option<u64>,
@@ -46,8 +51,8 @@ pub struct Evidence {
     pub digests: Digests,
     /// `None` unless it is a directory that was listed.
     pub names: Option<u64>,
-    /// The version that the brick has last written, if its disk has lost that write.
-    pub lost_version: Option<u64>,
+    /// The brick has written another version than its disk has.
+    pub has_lost_write: bool,
 }
 
 impl Evidence {
@@ -70,6 +75,10 @@ impl Evidence {
 
     pub fn is_broken(&self) -> bool {
         self.has_wrong_attributes() || self.has_wrong_names()
+    }
+
+    pub fn is_damaged(&self) -> bool {
+        self.is_broken() || self.has_lost_write
     }
 
     /// Whether all that was looked at is recorded, and matches.
@@ -147,6 +156,8 @@ pub enum SealCall {
     /// Another brick has this object under this name. If the entry here is foreign only because it has lost its gfid or its place in the
     /// index, it gets that back. Answers whether it did.
     Reindex { parent: Gfid, name: Bytes, gfid: Gfid },
+    /// A healed copy takes the version in its source's seal, if that is higher and the two seals are otherwise equal.
+    TakeVersion { gfid: Gfid, source: Seal },
 }
 
 /// The result of a [`SealCall`].

@@ -16,7 +16,7 @@ use crate::heal::seals;
 use crate::heal::task::{Task, Work};
 use crate::heal::wire::{self, Side, Window, Wire};
 use crate::heal::work::{Lister, merge_items, peek_either};
-use crate::store::seals::SealCall;
+use crate::store::seals::{Evidence, FIRST_VERSION, SealCall};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -272,7 +272,7 @@ impl Scrub {
         let remote = self.cx.stat(Side::Remote, gfid).await?;
         match self.found.get(&gfid) {
             Some(found) if found.seen == [seal(&local), seal(&remote)] => self.report().findings.push(found.clone()),
-            Some(_) => self.busy()?,
+            Some(_) => self.busy(gfid).await?,
             None => self.pair(gfid, local, remote).await?,
         }
         Ok(())
@@ -302,7 +302,7 @@ impl Scrub {
             (Some(l), Some(r)) => match self.compare(l, r).await {
                 Ok(found) => found,
                 // It went while it was compared.
-                Err(Errno::ENOENT | Errno::ESTALE | Errno::ENOTDIR) => return self.busy(),
+                Err(Errno::ENOENT | Errno::ESTALE | Errno::ENOTDIR) => return self.busy(gfid).await,
                 Err(e) => return Err(e),
             },
         };
@@ -311,14 +311,21 @@ impl Scrub {
         }
         let again = [seal(&self.cx.stat(Side::Local, gfid).await?), seal(&self.cx.stat(Side::Remote, gfid).await?)];
         if again != [seal(&local), seal(&remote)] {
-            return self.busy();
+            return self.busy(gfid).await;
         }
         found.into_iter().for_each(|finding| self.add(Finding { seen: again, ..finding }));
         Ok(())
     }
 
-    fn busy(&self) -> Result<(), Errno> {
+    /// The object has changed during its comparison, perhaps by a repair of one of its parts. Its seals can be verified all the same.
+    async fn busy(&self, gfid: Gfid) -> Result<(), Errno> {
         self.report().busy += 1;
+        let inspect = async |side| seals::inspect(&self.cx, side, gfid, true).await.ok().filter(|found| *found != Evidence::default());
+        if let (Some(ours), Some(theirs)) = (inspect(Side::Local).await, inspect(Side::Remote).await)
+            && (ours.is_damaged() || theirs.is_damaged() || ours.digests != theirs.digests)
+        {
+            self.add(Finding::suspect(gfid));
+        }
         Ok(())
     }
 
@@ -328,8 +335,8 @@ impl Scrub {
         let ours = seals::inspect_fully(cx, Side::Local, gfid, is_dir).await?;
         let theirs = seals::inspect_fully(cx, Side::Remote, gfid, is_dir).await?;
         let is_sealed = ours.seal.or(theirs.seal).is_some();
-        let is_suspect = [ours, theirs].iter().any(|found| found.is_broken() || found.lost_version.is_some())
-            || (is_sealed && (ours.digests, ours.names) != (theirs.digests, theirs.names));
+        let is_suspect =
+            ours.is_damaged() || theirs.is_damaged() || (is_sealed && (ours.digests, ours.names) != (theirs.digests, theirs.names));
         if is_suspect && (is_dir || !self.repairs) {
             return Ok(vec![Finding::suspect(gfid)]);
         }
@@ -343,7 +350,8 @@ impl Scrub {
         for (side, own, other) in
             [(Side::Local, ours, theirs), (Side::Remote, theirs, ours)].into_iter().filter(|_| self.sign && found.is_empty())
         {
-            let version = if own.recorded().version == 0 { other.recorded().version } else { 0 };
+            let least = if own.seal.and(other.seal).is_none() { FIRST_VERSION } else { 0 };
+            let version = if own.recorded().version <= FIRST_VERSION { other.recorded().version.max(least) } else { 0 };
             seals::renew(cx, side, l, own, version).await?;
         }
         Ok(found)

@@ -13,7 +13,7 @@ use super::heal_session::{HealReply, HealSession, Heals};
 use super::journal::merge_join_payload;
 use super::lineage::Lineage;
 use super::missed::{Missed, Unhealed};
-use crate::heal::{ChangeSet, Direction, HealPlan, Healer, Leg, Loss, Restart, Step};
+use crate::heal::{Absence, ChangeSet, Direction, HealPlan, Healer, Leg, Loss, Step};
 use crate::replica::protocol::{flight::Op, pipeline::Pipeline};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{BrickId, Cx, GroupConfig, HealInfo, Identity, LocalCopy, PeerMsg};
@@ -189,8 +189,9 @@ impl Joins {
             done: (0, 0),
         });
         if partial {
-            let restart = cx.in_sync_at_start.contains(&from).then(|| Restart { changed: self.missed.get(&from).and_then(Missed::listed) });
-            join.begin_partial(cx, &mut pipeline.heals, changes, restart);
+            let is_restart = cx.in_sync_at_start.contains(&from);
+            let changed = self.missed.get(&from).filter(|missed| is_restart || missed.is_complete()).and_then(Missed::listed);
+            join.begin_partial(cx, &mut pipeline.heals, changes, Absence { is_restart, changed });
         } else {
             // A full disk needs the removals before the cursor first, so a failed heal starts over.
             let point = point.filter(|point| point.is_valid(cx, from) && !self.unhealed.contains_key(&from));
@@ -339,14 +340,14 @@ impl Join {
         !matches!(self.stage, Stage::Bulk | Stage::CatchUp)
     }
 
-    fn begin_partial(&mut self, cx: &mut Cx, heals: &mut Heals, mut journals: ChangeSet, restart: Option<Restart>) {
+    fn begin_partial(&mut self, cx: &mut Cx, heals: &mut Heals, mut journals: ChangeSet, absence: Absence) {
         let (mut plan, names) = journals.take_with_names();
         plan.nameless = cx.store.orphans().unwrap_or_default();
         // Each brick created its own root directory, so its times differ although no change is recorded.
         plan.items.entry(Gfid::ROOT).or_default();
         let (brick, mark, buckets, objects) = (self.brick, cx.meta.synced_epoch, plan.buckets.len(), plan.items.len());
         tracing::info!(brick, partial = true, mark, buckets, objects, "heal started");
-        self.round = Some(heals.open(brick, self.attempt, Healer::of_return(plan, names, self.loss, restart)));
+        self.round = Some(heals.open(brick, self.attempt, Healer::of_return(plan, names, self.loss, absence)));
     }
 
     fn begin_full(&mut self, cx: &mut Cx, heals: &mut Heals, mut point: ResumePoint, journals: ChangeSet) {

@@ -42,6 +42,11 @@ impl Missed {
         Self { partly: !left_now, ..Self::default() }
     }
 
+    /// Whether it has counted all changes since the brick left.
+    pub const fn is_complete(&self) -> bool {
+        !self.partly
+    }
+
     /// The objects that have changed since this brick became primary, unless they are too many to list.
     pub fn listed(&self) -> Option<BTreeSet<Gfid>> {
         self.bits.is_empty().then(|| self.listed.keys().copied().collect())

@@ -1,6 +1,6 @@
 //! Compares objects with a second brick before a primary first shows them, because a lost inode write leaves a valid seal.
 //!
-//! Afterwards, and for the objects that it has changed itself, a brick knows their versions and notices a lost write alone.
+//! Afterwards, and for the objects that it has created, a brick knows their versions and notices a lost write alone.
 
 use crate::heal::HealCall;
 use crate::replica::Cx;

@@ -481,7 +481,8 @@ impl Index {
     /// As [`Self::entry`], for attributes that a client gets. It also verifies a file's size.
     pub fn shown_entry(&mut self, dir: &File, name: &[u8]) -> Res<Option<(Gfid, Stat)>> {
         let Some((record @ Record { gfid, .. }, stat)) = self.read_entry(dir, name, sys::stat_opt(dir, name)?)? else { return Ok(None) };
-        let recorded = if sys::kind(&stat) == FileKind::File { record.size(At::Path(dir, name))? } else { None };
+        // An unreadable header fails the file's reads, not its directory's listing.
+        let recorded = if sys::kind(&stat) == FileKind::File { record.size(At::Path(dir, name)).unwrap_or_default() } else { None };
         if recorded.is_some_and(|size| size != stat.st_size.cast_unsigned()) {
             self.findings.note_resized(gfid);
         }
@@ -491,7 +492,7 @@ impl Index {
     fn read_entry(&self, dir: &File, name: &[u8], stat: Option<Stat>) -> Res<Option<(Record, Stat)>> {
         let Some(stat) = stat else { return Ok(None) };
         let Some(record @ Record { gfid, .. }) = if_any(Record::read(At::Path(dir, name)))?.flatten() else { return Ok(None) };
-        if digests::contradict(&record, At::Path(dir, name), &stat, false) || self.sealer.lost_version(&record).is_some() {
+        if digests::contradict(&record, At::Path(dir, name), &stat, false) || self.sealer.has_lost_write(&record) {
             self.findings.note(gfid);
         }
         if stat.st_nlink == 1 && !sys::is_dir(&stat) {

@@ -12,7 +12,6 @@ use super::DirStore;
 use super::namespace::index::{Index, Obj};
 use super::namespace::{far, remove, repair};
 use super::sys::{self, At, Res};
-use crate::checksums::layout::header_content;
 use crate::heal::STRANGER;
 use crate::store::seals::{Evidence, Fingerprint, NameCheck, Seal, SealCall, SealReturn, SealStore, Stamp, name_hash};
 use crate::store::{BrickStore, check};
@@ -36,13 +35,13 @@ fn inspect(index: &mut Index, gfid: Gfid, lists: bool) -> Res<Evidence> {
     let lists = lists && index.sealer.is_on && sys::is_dir(&stat) && stat.st_size <= LISTED_BYTES_MAX;
     let listing = lists.then(|| repair::entries(index, gfid, 0, LISTED_MAX)).transpose()?.filter(|(_, next)| *next == 0);
     let names = listing.map(|(all, _)| all.iter().filter(|e| e.gfid != STRANGER).fold(0, |sum, e| sum ^ name_hash(&e.name, e.gfid)));
-    let lost_version = record.as_ref().and_then(|record| index.sealer.lost_version(record));
-    Ok(Evidence { seal: record.and_then(|record| record.seal), digests, names, lost_version })
+    let has_lost_write = record.as_ref().is_some_and(|record| index.sealer.has_lost_write(record));
+    Ok(Evidence { seal: record.and_then(|record| record.seal), digests, names, has_lost_write })
 }
 
 fn fingerprint(at: At<'_>) -> Option<Fingerprint> {
     let (Record { gfid, seal, .. }, stat) = (Record::read(at).ok()??, at.stat().ok()?);
-    let (Seal { version, digests, names }, file) =
+    let (Seal { version, digests, names, .. }, file) =
         (seal.unwrap_or_default(), Some(sys::attr(gfid, &stat)).filter(|attr| attr.kind == FileKind::File));
     let digests = digests::compute(gfid, at, &stat, digests.is_none_or(digests::has_xattrs)).ok()?;
     Some(Fingerprint { gfid, version, digests, content: file.as_ref().map(|attr| attr.size).or(names), mtime: file.map(|attr| attr.mtime) })
@@ -98,7 +97,7 @@ impl SealStore for DirStore {
     }
 
     fn is_confirmed(&mut self, gfid: Gfid) -> bool {
-        !self.index.sealer.is_on || self.index.sealer.versions.get(gfid).is_some()
+        !self.index.sealer.is_on || self.index.sealer.versions.is_confirmed(gfid)
     }
 
     fn fingerprint(&mut self, gfid: Gfid, name: &[u8]) -> Option<Fingerprint> {
@@ -112,8 +111,8 @@ impl SealStore for DirStore {
     }
 
     fn confirm(&mut self, copy: &Fingerprint) {
-        if !self.is_confirmed(copy.gfid) {
-            self.index.sealer.versions.put(copy.gfid, copy.version);
+        if self.index.sealer.is_on {
+            self.index.sealer.versions.confirm(copy.gfid, copy.version);
         }
     }
 
@@ -126,7 +125,7 @@ impl SealStore for DirStore {
         let check = |index: &Index, at: At<'_>, stat: &rustix::fs::Stat| {
             let record = Record::read(at).ok()?;
             let is_broken = record.as_ref().map_or(!gfid.is_top(), |r| {
-                r.gfid != gfid || index.sealer.lost_version(r).is_some() || digests::contradict(r, at, stat, is_thorough)
+                r.gfid != gfid || index.sealer.has_lost_write(r) || digests::contradict(r, at, stat, is_thorough)
             });
             Some((is_broken, record.and_then(|record| record.seal?.names)))
         };
@@ -145,7 +144,7 @@ impl SealStore for DirStore {
 
     fn check_names(&mut self, gfid: Gfid) -> NameCheck {
         let Some(state) = DirState::of(&mut self.index, gfid) else { return NameCheck::Passed };
-        if self.index.sealer.versions.lost(gfid, state.version()).is_some() {
+        if self.index.sealer.versions.contradicts(gfid, state.version()) {
             return NameCheck::Wrong;
         }
         let check = self.index.findings.recall(gfid, state).unwrap_or_else(|| match inspect(&mut self.index, gfid, true) {
@@ -160,7 +159,7 @@ impl SealStore for DirStore {
     fn has_unchecked_names(&mut self, gfid: Gfid) -> bool {
         DirState::of(&mut self.index, gfid).is_some_and(|state| {
             self.index.findings.recall(gfid, state) != Some(NameCheck::Passed)
-                || self.index.sealer.versions.lost(gfid, state.version()).is_some()
+                || self.index.sealer.versions.contradicts(gfid, state.version())
         })
     }
 
@@ -180,8 +179,12 @@ impl SealStore for DirStore {
             }
             SealCall::HasApplied { seq } => return Ok(SealReturn::Answer(positions::contains(self.index.private(), seq))),
             SealCall::RecordedSize { gfid } => {
-                let header = record::read_header(At::Fd(&*self.index.file(gfid)?))?;
-                return Ok(SealReturn::Size(header.and_then(|header| header_content(&header).0)));
+                let file = self.index.file(gfid)?;
+                return Record::read(At::Fd(&file))?.map_or(Ok(None), |record| record.size(At::Fd(&file))).map(SealReturn::Size);
+            }
+            SealCall::TakeVersion { gfid, source } => {
+                let (obj, _) = self.index.find(gfid)?;
+                self.index.sealer.take_version(obj.at(self.index.private()), source)?;
             }
             SealCall::Reindex { parent, ref name, gfid } => {
                 self.mark_dirty(gfid.bucket())?;

@@ -37,16 +37,23 @@ impl Sealer {
     fn write_stamped(&self, at: At<'_>, mut record: Record) -> Res<()> {
         let Some(seal) = &mut record.seal else { return record.write(at) };
         seal.version = match self.stamp {
-            Stamp::Operation(version) if self.versions.lost(record.gfid, seal.version).is_none() => version,
+            Stamp::Operation(version) if !self.versions.contradicts(record.gfid, seal.version) => version,
             Stamp::Operation(_) | Stamp::Keep => return record.write(at),
             Stamp::Unknown => 0,
         };
+        seal.is_unconfirmed = !self.versions.is_confirmed(record.gfid);
         self.write(at, &record)
     }
 
-    /// See [`VersionCache::lost`].
-    pub fn lost_version(&self, record: &Record) -> Option<u64> {
-        self.versions.lost(record.gfid, record.seal?.version)
+    pub fn has_lost_write(&self, record: &Record) -> bool {
+        record.seal.is_some_and(|seal| self.versions.contradicts(record.gfid, seal.version))
+    }
+
+    /// See [`SealCall::TakeVersion`](crate::store::seals::SealCall::TakeVersion).
+    pub fn take_version(&self, at: At<'_>, source: Seal) -> Res<()> {
+        let is_behind = |own: Seal| own.version < source.version && (own.digests, own.names) == (source.digests, source.names);
+        let record = Record::read(at)?.filter(|record| record.seal.is_some_and(is_behind));
+        record.map_or(Ok(()), |record| self.write(at, &Record { seal: Some(source), ..record }))
     }
 
     /// Gives its gfid to a new object, which has no names and no extended attributes yet.
@@ -54,9 +61,12 @@ impl Sealer {
         let seal = |stat| {
             let digests = Some(compute(gfid, at, &stat, false)?);
             let version = if let Stamp::Operation(version) = self.stamp { version } else { 0 };
-            Ok(Seal { version, digests, names: sys::is_dir(&stat).then_some(0) })
+            Ok(Seal { version, is_unconfirmed: false, digests, names: sys::is_dir(&stat).then_some(0) })
         };
-        self.write(at, &Record { gfid, seal: self.is_on.then(|| at.stat().and_then(seal)).transpose()?, header: Some(Vec::new()) })
+        let seal = self.is_on.then(|| at.stat().and_then(seal)).transpose()?;
+        self.write(at, &Record { gfid, seal, header: Some(Vec::new()) })?;
+        seal.inspect(|seal| self.versions.confirm(gfid, seal.version));
+        Ok(())
     }
 
     /// Runs a change of a directory's names. `difference` is the sum of those that it adds and removes if it succeeds.

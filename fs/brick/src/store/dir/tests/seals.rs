@@ -128,6 +128,6 @@ fn a_copy_that_has_lost_a_write_stays_behind_through_later_changes() {
     rustix::fs::setxattr(&file, crate::store::XATTR_GFID, &record[..len], rustix::fs::XattrFlags::empty()).unwrap();
     apply(&mut b, 3, "user.c");
     let found = evidence(&mut b, id(3));
-    assert_eq!((found.is_verified(), found.recorded().version, found.lost_version), (true, 1, Some(2)));
+    assert_eq!((found.is_verified(), found.recorded().version, found.has_lost_write), (true, 1, true));
     assert!(b.store().is_broken(id(3), false));
 }
