@@ -56,6 +56,10 @@ class Checks:
         self.unknown: set[str] = set()
         # What the first read of a volume with one copy has found. It counts unless the scrub reports its specimen.
         self.pending: list[Violation] = []
+        # Specimens whose damage a block checksum must catch.
+        self.with_bad_data: set[str] = set()
+        # Specimens in which the damage has hit the only copy of a note, which was written while the other bricks were away.
+        self.only_copies: set[str] = set()
 
     def allows_eio(self, owner: str) -> bool:
         return not self.is_decidable and bool({owner, SHARED} & self.damaged)
@@ -67,12 +71,13 @@ class Checks:
             results = [(owner, pool.submit(list, differences(top, tree, self.allows_eio(owner), lists))) for owner, top, tree in trees]
             for owner, result in results:
                 is_excused = self.allows_eio(owner) and owner in reported
+                is_excused |= owner in self.only_copies and all("new.note" in it[1] for it in result.result()) and bool(self.bed.alarms())
                 # Without a seal, only a scrub compares all attributes.
                 is_excused |= not self.is_sealed and when == AT_FIRST and bool({owner, SHARED} & self.damaged)
                 found = [it for it in result.result() if not is_excused or is_wrong_data(*it)]
                 for kind, detail in found:
                     violation = Violation(owner, kind, f"{when}, {detail}")
-                    if when == AT_FIRST and not self.good and self.allows_eio(owner) and not is_wrong_data(kind, detail):
+                    if when == AT_FIRST and not self.good and self.allows_eio(owner) and (owner not in self.with_bad_data or not is_wrong_data(kind, detail)):
                         self.pending.append(violation)
                     else:
                         yield violation
@@ -108,6 +113,7 @@ class Checks:
         elif use == "scrub":
             yield from self.job("scrub")
         elif use == "rebalance":
+            self.boot_absent()
             self.bed.volume("add-brick", *self.bed.bricks(self.bed.groups), "force")
             self.bed.groups += 1
             self.bed.settle()

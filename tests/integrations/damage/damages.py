@@ -85,6 +85,8 @@ class Target:
             found["owner", "flip"] = lambda: os.lchown(path, entry.inode.st_uid ^ 2, -1)
             if not stat.S_ISLNK(entry.inode.st_mode):
                 found["mode", "flip"] = lambda: path.chmod(entry.inode.st_mode ^ stat.S_IWOTH)
+            if stat.S_ISREG(entry.inode.st_mode):
+                found["size", "flip"] = lambda: os.truncate(path, entry.inode.st_size + (1 << 16))
             for damage, like in [("revert", self.earlier), ("swap", self.other)]:
                 if like and (like.replicated(), like.attributes) != (entry.replicated(), entry.attributes):
                     found["inode", damage] = partial(set_inode, path, like)

@@ -59,6 +59,9 @@ class Scenario(NamedTuple):
         if case.damage == "unreadable":
             # The image is changed while it is unmounted.
             return self.moment in ("stopped", "power-cut")
+        if self.is_alone and self.moment in ("stopped", "power-cut") and case.part.endswith("inode") and case.damage == "revert":
+            # After a restart, only another copy can show that a valid inode is an older one.
+            return self.copies > 1 and self.use in ("heal", "rebalance") and self.level >= SEALED_LEVEL
         # Without seals or a second copy, only data can be verified.
         return case.part == "data" or case.damage == "none" or self.level >= SEALED_LEVEL or not self.is_alone
 
@@ -109,7 +112,9 @@ class Round:
     def take_role(self) -> None:
         bed, (role, moment, *_) = self.bed, self.scenario
         if role in ("survivor", "returning"):
-            self.model.replace_notes(bed, "old")
+            # The snapshot saves both names while there are several copies.
+            for note in ["new", "old"]:
+                self.model.replace_notes(bed, note)
         # Damage that undoes what a brick has not synced, or hits an open region of the only copy, looks like a power cut.
         if self.scenario.is_alone:
             bed.volume("set", "features.expiry-time", 1)
@@ -197,6 +202,7 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
         # It may take fsck to bring the brick back.
         damaged.add(SHARED)
     checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=(is_sealed := scenario.level >= SEALED_LEVEL), is_sealed=is_sealed)
+    checks.with_bad_data = {owner for case, owner in owners.items() if case.part in ("data", "size")}
     with run.moment():
         targets = run.targets()
         for case, owner in owners.items():
@@ -204,6 +210,8 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
                 yield case
             elif (target := targets.get((owner, case.label))) and (case.part, case.damage) in target.actions():
                 target.apply(case.part, case.damage)
+                if scenario.role == "survivor" and case.label == "far/top.ID" and case[2:] in [("entry", "remove"), ("names", "zero")]:
+                    checks.only_copies.add(owner)
                 yield case
         if run.unreadable:
             run.break_inode_checksums()

@@ -4,7 +4,7 @@ use super::calls::{CHUNK_BYTES, HealCall, ObjectInfo};
 use super::cx::Cx;
 use super::judge::{Candidate, Integrity, Permit, Standing, Verdict, judge};
 use super::loss::Loss;
-use super::proof::hold_briefly;
+use super::proof::{hold_briefly, hold_range};
 use super::task::{Task, Work};
 use super::wire::{PROTOCOL, Side, Wire};
 use crate::checksums::calls::{BlockCall, Fix, Patch, Report, WINDOW_BLOCKS};
@@ -189,8 +189,14 @@ impl Copies {
     }
 
     /// Heals a window in which the source has bad blocks. One that the target cannot repair is copied as a bad block, unless the target
-    /// has the same version of it. Before the first good block is replaced in that way, the `holder` puts the target's file aside.
-    async fn salvage(&self, _: Permit, window: Range<u64>, may_be_written: bool, holder: &mut Option<&Cx>) -> Result<(), Errno> {
+    /// has the same version of it. `hold` runs before the first good block is replaced in that way.
+    async fn salvage(
+        &self,
+        _: Permit,
+        window: Range<u64>,
+        may_be_written: bool,
+        hold: &mut Option<impl Future<Output = Result<(), Errno>>>,
+    ) -> Result<(), Errno> {
         let reports = self.check(&window).await?;
         let bad = pairs(window.start, &reports).filter(|(_, [source, _])| source.state == BlockState::Bad);
         let repairs =
@@ -208,8 +214,8 @@ impl Copies {
                 // Nothing tells whether the target is outdated, and it may have the only copy.
                 return Err(Errno::EIO);
             } else if source.stored != target.stored || source.stored == NO_SUM {
-                if let Some(cx) = holder.take_if(|_| target.state == BlockState::Good) {
-                    hold_briefly(cx, gfid).await;
+                if let Some(hold) = hold.take_if(|_| target.state == BlockState::Good) {
+                    hold.await?;
                 }
                 let fetch = (source.actual != NO_SUM).then(|| self.report(0, BlockCall::Fetch(block..block + 1)));
                 let data = if let Some(fetch) = fetch { Some(padded(&fetch.await?.data, 1)) } else { None };
@@ -326,12 +332,13 @@ pub(super) async fn copy_file(
     }
     // Without a journal's ranges, an equal mtime is the only sign that nothing was written while the target was away.
     let is_idle = ranges.contains(&(0, u64::MAX)) && target.is_some_and(|target| target.attr.mtime == source.attr.mtime);
-    let (may_be_written, mut holder) = (cx.loss != Loss::Ignore && !is_idle, Some(cx));
+    let may_be_written = cx.loss != Loss::Ignore && !is_idle;
     let skipped = cx.copier(permit).copy_readable(&source, target, &ranges).await?;
-    for blocks in skipped.iter().map(|(start, end)| blocks_of(*start, end - start)) {
+    for &(start, end) in &skipped {
+        let (blocks, mut hold) = (blocks_of(start, end - start), Some(hold_range(cx, gfid, start..end)));
         for first in blocks.clone().step_by(WINDOW_BLOCKS as usize) {
             // As a race, a failure would be left to a later round, which may not cover this range.
-            let salvaged = copies.salvage(permit, first..blocks.end.min(first + WINDOW_BLOCKS), may_be_written, &mut holder).await;
+            let salvaged = copies.salvage(permit, first..blocks.end.min(first + WINDOW_BLOCKS), may_be_written, &mut hold).await;
             salvaged.map_err(|error| if matches!(error, Errno::ESTALE | Errno::EINVAL) { Errno::EIO } else { error })?;
         }
     }

@@ -167,7 +167,9 @@ impl CopyStep {
     /// Puts the other brick's file aside, with its data if that is going to change.
     pub fn save(gfid: Gfid, path: String, has_other_data: bool) -> Self {
         let (path, end) = if has_other_data { (path, u64::MAX) } else { (format!("{path} (attributes only)"), 0) };
-        Self::new(Direction::Push, async move |cx: Cx| seals::save(&cx, cx.target, gfid, &path, Retention::Permanent, end).await.map(drop))
+        Self::new(Direction::Push, async move |cx: Cx| {
+            seals::save(&cx, cx.target, gfid, &path, Retention::Permanent, 0..end).await.map(drop)
+        })
     }
 
     /// Makes the target's copy, which is `copies[loser]`, equal to the winner. The source must have that by now.

@@ -39,6 +39,8 @@ pub(super) struct State {
     pub missed_by_seal: BTreeSet<(Gfid, NameEntry)>,
     /// Names that it has although they do not.
     pub unknown_to_seal: BTreeSet<(Gfid, NameEntry)>,
+    /// The source's damaged directories from which a directory is to be moved, and whether their names have been compared since.
+    pub reviewed: BTreeMap<Gfid, bool>,
     /// The source's directories that have got names back.
     pub refilled: BTreeSet<Gfid>,
     /// The source's directories whose names were copied although they contradict their seals.

@@ -12,6 +12,7 @@
 use super::calls::{ExactAttr, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::{Cx, OBJECTS_MAX, lock};
 use super::judge::Permit;
+use super::proof::mark_both_unreadable;
 use super::seals;
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
@@ -117,6 +118,10 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
         if let Err(e) = cx.reverse_copier(permit).copy(&copy, None, &[]).await {
             return cx.ask(HealCall::Remove { gfid }).await.and(Err(e));
         }
+        if copy.attr.kind == FileKind::File && has_missed_write(cx, gfid) {
+            mark_both_unreadable(cx, gfid).await?;
+            seals::save(cx, cx.target, gfid, &format!("<gfid:{gfid}> (an earlier state)"), Retention::Permanent, 0..u64::MAX).await?;
+        }
     }
     // Users may have removed the directory that it was in, or made something else of its name.
     let parent = if cx.stat(cx.source, dir).await?.is_some() { dir } else { Gfid::ROOT };
@@ -145,6 +150,11 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     Ok(same_place)
 }
 
+/// Whether the journals show that a file may have been written after the target had left.
+fn has_missed_write(cx: &Cx, gfid: Gfid) -> bool {
+    !cx.is_unchanged(gfid) && cx.plan.items.get(&gfid).is_some_and(|item| !item.data.is_empty())
+}
+
 /// Remembers a file of the source that has no name.
 pub(super) fn note_nameless(cx: &Cx, gfid: Gfid) {
     let mut state = cx.state();
@@ -161,7 +171,7 @@ pub(super) async fn hold_nameless(cx: &Cx) -> Result<(), Errno> {
         let is_lost = !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named: false }).await?)?.is_empty();
         if is_lost && cx.stat(cx.source, gfid).await?.is_some_and(|file| file.attr.kind == FileKind::File) {
             // Without room it stays in the index.
-            let _ = seals::save(cx, cx.source, gfid, &format!("<gfid:{gfid}> (its name is lost)"), Retention::Permanent, u64::MAX).await;
+            let _ = seals::save(cx, cx.source, gfid, &format!("<gfid:{gfid}> (its name is lost)"), Retention::Permanent, 0..u64::MAX).await;
         }
     }
     Ok(())

@@ -8,6 +8,7 @@ use super::seals::{self, inspect, inspect_fully, integrity};
 use super::wire::Side;
 use crate::store::seals::{Digests, Evidence, FIRST_VERSION, Retention, Seal, SealCall, SealReturn, name_hash};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
+use std::ops::Range;
 
 /// With more names, some subset could match a 64-bit sum by chance.
 const COMBINED_MAX: usize = 32;
@@ -65,7 +66,12 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
         // Otherwise the source may have lost a change that the target never got.
         let is_seal_behind = unmet.is_some_and(|recorded| recorded.rights == 0) || version > ours.recorded().version;
         let is_only_the_seal = theirs.is_verified() && theirs.digests == ours.digests && is_seal_behind;
-        let permit = keep_attributes(cx, &target.attr, Permit::if_equal(theirs.digests, ours.digests)).await?;
+        let permit = if ours.is_unreadable() && !is_only_the_seal && target.attr.kind == FileKind::File {
+            // It is about to become unreadable too.
+            Some(seals::save(cx, cx.target, gfid, &path, Retention::Permanent, 0..u64::MAX).await?.into())
+        } else {
+            keep_attributes(cx, &target.attr, Permit::if_equal(theirs.digests, ours.digests)).await?
+        };
         return Ok(Proof { permit, unmet: unmet.filter(|_| !is_only_the_seal) });
     };
     match verdict.winner() {
@@ -79,7 +85,7 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
             let (copier, mut right) = (cx.reverse_copier(verdict.into()), target.clone());
             if has_lost_write && source.attr.kind == FileKind::File {
                 if right.attr.size < source.attr.size {
-                    seals::save(cx, cx.source, gfid, &path, Retention::Permanent, u64::MAX).await?;
+                    seals::save(cx, cx.source, gfid, &path, Retention::Permanent, 0..u64::MAX).await?;
                 }
                 // The data that the source has may have been overwritten since.
                 copier.copy(&right, Some(source), &[(source.attr.size, u64::MAX)]).await?;
@@ -101,7 +107,7 @@ async fn keep_attributes(cx: &Cx, target: &Attr, same: Option<Permit>) -> Result
         return Ok(same);
     }
     let path = format!("<gfid:{}> (attributes only)", target.gfid);
-    Ok(Some(seals::save(cx, cx.target, target.gfid, &path, Retention::Permanent, 0).await?.into()))
+    Ok(Some(seals::save(cx, cx.target, target.gfid, &path, Retention::Permanent, 0..0).await?.into()))
 }
 
 /// After a crash a file may have another size than it has recorded, and so may a damaged one. A current copy with that size is right
@@ -151,9 +157,25 @@ pub(super) async fn hold_if_newer(cx: &Cx, source: &Attr, target: &Attr, ranges:
     }
 }
 
+/// Holds the target's file if it is longer than the source's, which may have lost a write before its last change.
+/// A truncation would be among the journals' `ranges`.
+pub(super) async fn hold_if_cut(cx: &Cx, (source, found): (&Attr, &Evidence), target: &Attr, ranges: &[(u64, u64)]) -> Result<(), Errno> {
+    let is_cut = target.kind == FileKind::File && source.size < target.size && ranges.iter().all(|(_, end)| *end < target.size);
+    if is_cut && found.recorded().is_unconfirmed && cx.absence.changed.as_ref().is_some_and(|changed| changed.contains(&source.gfid)) {
+        hold_range(cx, target.gfid, 0..target.size).await?;
+    }
+    Ok(())
+}
+
+/// Holds data of the target that damage to the source is about to replace.
+pub(super) async fn hold_range(cx: &Cx, gfid: Gfid, range: Range<u64>) -> Result<(), Errno> {
+    let path = format!("<gfid:{gfid}> (bytes {} to {})", range.start, range.end);
+    seals::save(cx, cx.target, gfid, &path, Retention::Permanent, range).await.map(drop)
+}
+
 /// Holds the target's file if there is room.
 pub(super) async fn hold_briefly(cx: &Cx, gfid: Gfid) {
-    let _ = seals::save(cx, cx.target, gfid, &format!("<gfid:{gfid}>"), Retention::Temporary, u64::MAX).await;
+    let _ = seals::save(cx, cx.target, gfid, &format!("<gfid:{gfid}>"), Retention::Temporary, 0..u64::MAX).await;
 }
 
 /// A copy of a damaged object must not verify.
@@ -167,6 +189,13 @@ pub(super) async fn mark_unreadable(cx: &Cx, side: Side, gfid: Gfid) -> Result<(
     let found = inspect(cx, side, gfid, false).await?;
     let digests = Some(Digests { identity: 0, ..found.digests });
     seals::replace(cx, side, gfid, &found, Seal { digests, ..found.recorded() }).await.map(drop)
+}
+
+/// Neither brick is known to have the file's content.
+pub(super) async fn mark_both_unreadable(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
+    cx.note_damaged(gfid);
+    mark_unreadable(cx, cx.source, gfid).await?;
+    mark_unreadable(cx, cx.target, gfid).await
 }
 
 /// By how much the source's names contradict their seal, if they do.
@@ -265,6 +294,9 @@ pub(super) async fn is_left_to_repair(cx: &Cx, dir: Gfid, found: &Evidence) -> R
 /// `added` are the source's names that the target lacks, if the directory was listed.
 pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>, added: Option<Vec<&NameEntry>>) -> Result<bool, Errno> {
     let (is_listed, mut added) = (added.is_some(), added.unwrap_or_default());
+    if is_listed {
+        cx.state().reviewed.entry(dir).and_modify(|is_done| *is_done = true);
+    }
     [&mut names, &mut added].into_iter().for_each(|entries| entries.retain(|entry| entry.gfid != STRANGER));
     if (names.is_empty() && added.is_empty()) || lock(&cx.restored).contains(&dir) {
         return Ok(true);

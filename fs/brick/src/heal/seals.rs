@@ -7,6 +7,7 @@ use super::tree::some_entries;
 use super::wire::{PROTOCOL, Side};
 use crate::store::seals::{Evidence, Retention, Seal, SealCall, SealReturn, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, if_any};
+use std::ops::Range;
 
 /// The first byte of a [`SealCall`] in a message. No `HealCall` begins with it.
 const TAG: u8 = 0x40;
@@ -98,9 +99,13 @@ pub(super) async fn renew(cx: &Cx, side: Side, object: &ObjectInfo, mut found: E
 }
 
 /// One side's copy has become equal to the `source`. Without a version it would tie with a copy that loses a write later.
+/// If its own seal is broken, it is repaired once its brick is in sync.
 pub(super) async fn take_version(cx: &Cx, side: Side, gfid: Gfid, source: &Evidence) -> Result<(), Errno> {
-    let Some(source) = source.seal.filter(|seal| seal.version != 0) else { return Ok(()) };
-    if_any(call(cx, side, SealCall::TakeVersion { gfid, source }).await).map(drop)
+    let Some(source) = source.seal else { return Ok(()) };
+    if if_any(call(cx, side, SealCall::TakeVersion { gfid, source }).await)?.flatten() == Some(SealReturn::Answer(true)) {
+        cx.note_damaged(gfid);
+    }
+    Ok(())
 }
 
 /// Seals the names of a directory that a heal has made right.
@@ -124,10 +129,12 @@ pub(super) async fn retain(cx: &Cx, gfids: &[Gfid], retention: Result<Permit, Re
     Ok(())
 }
 
-/// Puts a copy of a file aside, with its data up to `end`. Of a directory it saves the attributes, with an `end` of 0.
-pub(super) async fn save(cx: &Cx, side: Side, gfid: Gfid, path: &str, retention: Retention, end: u64) -> Result<Saved, Errno> {
-    let mut offset = 0;
-    while let Some(SealReturn::Next(next)) = call(cx, side, SealCall::Save { gfid, path: path.into(), retention, offset, end }).await? {
+/// Puts a copy of a file aside, with a range of its data. Of a directory it saves the attributes, with an empty range.
+pub(super) async fn save(cx: &Cx, side: Side, gfid: Gfid, path: &str, retention: Retention, range: Range<u64>) -> Result<Saved, Errno> {
+    let mut offset = range.start;
+    while let Some(SealReturn::Next(next)) =
+        call(cx, side, SealCall::Save { gfid, path: path.into(), retention, offset, range: range.clone() }).await?
+    {
         offset = Some(next).filter(|next| *next > offset).ok_or(PROTOCOL)?;
     }
     Ok(Saved(()))

@@ -7,7 +7,7 @@
 use super::calls::{BATCH_CALLS_MAX, ENTRIES_MAX, HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER};
 use super::cx::Cx;
 use super::judge::Permit;
-use super::loss::{bring_back, bring_back_dir, is_lost, remember};
+use super::loss::{Loss, bring_back, bring_back_dir, is_lost, remember};
 use super::proof::{is_left_to_repair, review_names};
 use super::seals;
 use super::wire::{self, Side, Window};
@@ -49,7 +49,11 @@ async fn ensure_chain(cx: &Cx, dir: Gfid) -> Result<bool, Errno> {
         let found = cx.stat(cx.target, at).await?.and_then(|o| o.place);
         if found.as_ref() != Some(&wanted) {
             let Place::At { parent, name } = wanted else { continue };
-            if !is_move_left_to_repair(cx, found, parent).await? {
+            if !is_move_left_to_repair(cx, found.clone(), parent).await? {
+                if may_have_lost_place(cx, at, found).await? {
+                    cx.look_at(at, false);
+                    continue;
+                }
                 place(cx, at, parent, name).await?;
             }
         }
@@ -66,6 +70,19 @@ async fn is_move_left_to_repair(cx: &Cx, from: Option<Place>, to: Gfid) -> Resul
         is_left |= are_names_left_to_repair(cx, dir).await?;
     }
     Ok(is_left)
+}
+
+/// Whether the source's seal may still count a directory at its place on the target. A comparison of all names there decides that.
+async fn may_have_lost_place(cx: &Cx, gfid: Gfid, place: Option<Place>) -> Result<bool, Errno> {
+    let Some(Place::At { parent, name }) = place.filter(|_| cx.loss != Loss::Ignore) else { return Ok(false) };
+    if !seals::inspect(cx, cx.source, parent, true).await?.has_wrong_names() {
+        return Ok(false);
+    }
+    if !*cx.state().reviewed.entry(parent).or_default() {
+        cx.look_at(parent, true);
+        return Ok(true);
+    }
+    Ok(cx.state().missed_by_seal.contains(&(parent, NameEntry { name, gfid, is_dir: true })))
 }
 
 async fn are_names_left_to_repair(cx: &Cx, dir: Gfid) -> Result<bool, Errno> {

@@ -9,8 +9,8 @@ use super::healer::HealItem;
 use super::leg::{Leg, Span};
 use super::loss::{Loss, hold_nameless, note_nameless, restore};
 use super::proof::{
-    Proof, excuse_unreadable, hold_if_newer, imbalance, mark_unreadable, pass_on_damage, pass_on_imbalance, remove_unknown_names,
-    verify_size, verify_source,
+    Proof, excuse_unreadable, hold_if_cut, hold_if_newer, imbalance, mark_both_unreadable, pass_on_damage, pass_on_imbalance,
+    remove_unknown_names, verify_size, verify_source,
 };
 use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
@@ -389,13 +389,12 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
                 ranges.push((target.attr.size, source.attr.size));
                 join_ranges(&mut ranges, usize::MAX);
             }
+            hold_if_cut(cx, (&source.attr, &found), &target.attr, &item.data).await?;
             hold_if_newer(cx, &source.attr, &target.attr, &item.data).await;
         }
         copy_verified(cx, permit, &source, target.as_ref(), &ranges).await?;
         if cx.state().unconfirmed_sizes.remove(&gfid) {
-            cx.note_damaged(gfid);
-            mark_unreadable(cx, cx.source, gfid).await?;
-            return mark_unreadable(cx, cx.target, gfid).await;
+            return mark_both_unreadable(cx, gfid).await;
         }
     }
     match (damage, permit) {

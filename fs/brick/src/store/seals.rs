@@ -6,6 +6,7 @@
 use brickraft_vocabulary::fop::{Errno, Gfid, TimeSpec};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Begins the report of a brick that holds objects because of damage.
@@ -143,8 +144,8 @@ pub enum SealCall {
     Reseal { gfid: Gfid, expected: Option<Seal>, seal: Seal },
     /// These objects are about to lose a name. A directory passes this on to its entries.
     Retain { gfids: Vec<Gfid>, retention: Retention },
-    /// Copies a file's attributes and a part of its data up to `end` to the held objects. Returns the offset of the next call, if any.
-    Save { gfid: Gfid, path: String, retention: Retention, offset: u64, end: u64 },
+    /// Copies a file's attributes and a `range` of its data to the held objects, from `offset` on. Returns that of the next call, if any.
+    Save { gfid: Gfid, path: String, retention: Retention, offset: u64, range: Range<u64> },
     /// Takes an object of the wrong kind or link text out of the index, so that it can be created again. Its names count as foreign.
     Disown { gfid: Gfid },
     /// Drops a file's cached pages, so that it is read from the disk.
@@ -157,6 +158,7 @@ pub enum SealCall {
     /// index, it gets that back. Answers whether it did.
     Reindex { parent: Gfid, name: Bytes, gfid: Gfid },
     /// A healed copy takes the version in its source's seal, if that is higher and the two seals are otherwise equal.
+    /// Answers whether it is still damaged.
     TakeVersion { gfid: Gfid, source: Seal },
 }
 

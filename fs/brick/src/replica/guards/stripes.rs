@@ -151,6 +151,7 @@ impl Guard for Stripes {
     fn observe(&mut self, cx: &mut Cx, _: &mut Pipeline, event: Event<'_>) {
         match event {
             Event::Applied { request: ClientRequest { fop: Fop::Link { gfid, .. }, .. }, .. } => _ = self.deleted.remove(gfid),
+            Event::Healed => self.deleted.retain(|gfid, _| !cx.attr(*gfid).is_ok_and(|attr| attr.nlink > 0)),
             Event::Serving => self.revoked_at = ticket_clock(cx),
             _ => {}
         }

@@ -20,6 +20,7 @@ use crate::replica::{BrickId, Cx, GroupConfig, HealInfo, Identity, LocalCopy, Pe
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::level::FormatLevel;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -343,8 +344,11 @@ impl Join {
     fn begin_partial(&mut self, cx: &mut Cx, heals: &mut Heals, mut journals: ChangeSet, absence: Absence) {
         let (mut plan, names) = journals.take_with_names();
         plan.nameless = cx.store.orphans().unwrap_or_default();
-        // Each brick created its own root directory, so its times differ although no change is recorded.
+        // Each brick created these directories itself, so their times differ although no change is recorded.
         plan.items.entry(Gfid::ROOT).or_default();
+        if cx.format_level >= FormatLevel::V4 {
+            plan.items.entry(Gfid::FAR).or_default();
+        }
         let (brick, mark, buckets, objects) = (self.brick, cx.meta.synced_epoch, plan.buckets.len(), plan.items.len());
         tracing::info!(brick, partial = true, mark, buckets, objects, "heal started");
         self.round = Some(heals.open(brick, self.attempt, Healer::of_return(plan, names, self.loss, absence)));

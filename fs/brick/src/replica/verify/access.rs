@@ -91,7 +91,23 @@ pub fn query_with_sizes(cx: &mut Cx, fop: &Fop) -> FopResult {
         Reply::Entries { entries, .. } => entries.iter_mut().filter_map(|entry| entry.attr.as_mut()).for_each(correct),
         _ => {}
     }
+    if let Reply::Entries { entries, .. } = &mut reply {
+        entries.iter_mut().for_each(|entry| _ = entry.attr.take_if(|attr| is_too_long(cx, attr)));
+    }
     Ok(reply)
+}
+
+/// Whether a file is longer than recorded, and another copy can tell which of the two sizes is right.
+fn is_too_long(cx: &mut Cx, &Attr { gfid, size, .. }: &Attr) -> bool {
+    cx.checksums.suspects.is_damaged(gfid)
+        && is_repairable(cx, gfid)
+        && cx.checksums.wrong_size(&mut cx.store, gfid).is_some_and(|recorded| recorded < size)
+}
+
+/// The blocks that must be repaired before a lookup can give this answer. A listing leaves such attributes out.
+pub fn damaged_entry(cx: &mut Cx, fop: &Fop, result: &FopResult) -> Option<FileBlocks> {
+    let (Fop::Lookup { .. }, Ok(Reply::Attr(attr))) = (fop, result) else { return None };
+    is_too_long(cx, attr).then_some((attr.gfid, 0..1))
 }
 
 /// The reply to a direct read. It has the stored checksums, which the mount verifies.

@@ -10,7 +10,7 @@ use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{BrickId, ClientRequest, Cx, PeerMsg};
 use crate::touches::named_objects;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, FileKind, Fop, FopResult, PAYLOAD_BYTES_MAX, Reply, StatFs};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, FopResult, Gfid, PAYLOAD_BYTES_MAX, Reply, StatFs};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -54,6 +54,8 @@ pub enum Resume {
     Confirmed(ClientRequest),
     /// The probe by name was inconclusive, so it starts over.
     Unconfirmed(ClientRequest),
+    /// It concerns a striped file that has a name only on the other brick.
+    NamedElsewhere(ClientRequest, Gfid),
 }
 
 /// The query whose answer two bricks must agree on; `None`: this fop needs none.
@@ -194,6 +196,11 @@ impl Confirmer {
                 return Some(if agrees { Resume::Confirmed(request) } else { Resume::Unconfirmed(request) });
             }
             Purpose::Confirm { request, mine, by_name: false } => {
+                if let (Fop::Stripe { .. }, Ok(Reply::Attr(ours)), Ok(Reply::Attr(theirs))) = (&request.fop, &mine, &theirs)
+                    && ours.nlink < theirs.nlink
+                {
+                    return Some(Resume::NamedElsewhere(request, ours.gfid));
+                }
                 let (has_changed, agrees) = (cx.store.query(&probe.fop) != mine, agree(&mine, &theirs));
                 // Directories of versions are seldom idle, and a repair compares again under its lock.
                 let is_own_lookup = request.session == 0 && matches!(request.fop, Fop::Lookup { .. });

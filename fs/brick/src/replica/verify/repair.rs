@@ -267,10 +267,9 @@ impl Repairs {
                     // The request must not come back for ever.
                     let outcome =
                         arbitration.outcome.filter(|outcome| *outcome != Outcome::Settled || !cx.has_broken_seal(objects[0], true));
-                    if let (Some(seals), Some(Outcome::Intact | Outcome::Settled), 2..) =
-                        (cx.store.seals(), outcome, cx.group.in_sync.len())
-                    {
-                        seals.fingerprint(objects[0], &[]).inspect(|copy| seals.confirm(copy));
+                    if let (Some(seals), Some(Outcome::Intact | Outcome::Settled)) = (cx.store.seals(), outcome) {
+                        seals.fingerprint(objects[0], &[]).filter(|_| cx.group.in_sync.len() > 1).inspect(|copy| seals.confirm(copy));
+                        pipeline.heals.note_restored();
                     }
                     self.undecided.record(cx, objects[0], outcome.unwrap_or(Outcome::Unverified));
                 }

@@ -63,6 +63,8 @@ pub struct Scrubs {
     compared: Option<BrickId>,
     /// This brick has lost or regained names. A full scrub is due, and no checkpoint may come before it.
     has_loss: bool,
+    /// See [`Self::has_searched_name`].
+    searched: BTreeSet<Gfid>,
     /// Consecutive scrubs that were given up.
     failures: u32,
     /// The stored cursor was read, and there is nothing to resume.
@@ -88,6 +90,14 @@ impl Scrubs {
 
     pub const fn note_loss(&mut self) {
         self.has_loss = true;
+    }
+
+    /// Another brick has more names of this file. Only a full scrub finds their directories, so the first call asks for one.
+    pub fn has_searched_name(&mut self, gfid: Gfid) -> bool {
+        if self.searched.len() < ROTTEN_MAX && self.searched.insert(gfid) {
+            self.has_loss = true;
+        }
+        !self.has_loss && self.searched.contains(&gfid)
     }
 
     pub fn blocks_joins(&self) -> bool {

@@ -8,6 +8,7 @@ use crate::store::no_good_copy::{IN_SYNC, OF_METADATA, ON_FULL_DISK};
 use crate::touches::named_objects;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply, SetAttr};
+use brickraft_vocabulary::pointer::parse_far_name;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -26,6 +27,11 @@ const INTACT_FOR: Duration = Duration::from_secs(2);
 pub fn report_unnamed(count: usize) -> Option<String> {
     (count > NAMED_MAX)
         .then(|| format!("{NO_GOOD_COPY}: {} more, which are named as the others are removed or repaired", count - NAMED_MAX))
+}
+
+/// A name in `FAR` contains its object's gfid. So the loss of another one need not fail all subtrees of the group.
+fn is_self_evident(parent: Gfid, name: &[u8], found: &FopResult) -> bool {
+    parent == Gfid::FAR && parse_far_name(name).is_some_and(|(gfid, _)| found.as_ref().ok().and_then(Reply::object) == Some(gfid))
 }
 
 #[derive(Default)]
@@ -130,7 +136,7 @@ impl Undecided {
     pub fn censor(&self, fop: &Fop, result: &mut FopResult) -> bool {
         match (fop, result) {
             _ if self.objects.is_empty() => {}
-            (Fop::Lookup { parent, .. }, _) if self.awaits_names(*parent) => return false,
+            (Fop::Lookup { parent, name }, found) if self.awaits_names(*parent) && !is_self_evident(*parent, name, found) => return false,
             (Fop::Lookup { .. }, Ok(found)) => return !found.object().is_some_and(|gfid| self.awaits_copy(gfid)),
             (_, Ok(Reply::Entries { entries, .. })) => {
                 entries.iter_mut().filter(|entry| self.awaits_copy(entry.gfid)).for_each(|entry| entry.attr = None)

@@ -182,20 +182,22 @@ impl Held {
     }
 
     /// One step of [`SealCall::Save`](crate::store::seals::SealCall::Save).
-    pub fn save(&mut self, (gfid, file): (Gfid, &File), label: (&[u8], Retention), range: Range<u64>) -> Res<Option<u64>> {
+    pub fn save(&mut self, (gfid, file): (Gfid, &File), label: (&[u8], Retention), offset: u64, range: &Range<u64>) -> Res<Option<u64>> {
         let (tmp, attr) = (format!("tmp/{gfid}.held").into_bytes(), sys::attr(gfid, &sys::stat_fd(file)?));
         let mut step = || {
-            if self.budget() <= if label.1 == Retention::Permanent { 0 } else { range.end.min(attr.blocks * 512) } {
+            if self.budget()
+                <= if label.1 == Retention::Permanent { 0 } else { range.end.saturating_sub(range.start).min(attr.blocks * 512) }
+            {
                 return Err(Errno::ENOSPC);
             }
-            if range.start == 0 {
+            if offset == range.start {
                 if_any(sys::unlink(&self.private, &tmp))?;
                 sys::truncate(&sys::create_file(&self.private, &tmp, 0o600)?, range.end.min(attr.size))?;
             }
             let copy = sys::open_file(&self.private, &tmp)?;
-            let start = (!range.is_empty()).then(|| sys::except(Errno::ENXIO, sys::seek(file, range.start, false))).transpose()?.flatten();
+            let start = (!range.is_empty()).then(|| sys::except(Errno::ENXIO, sys::seek(file, offset, false))).transpose()?.flatten();
             if let Some(start) = start.filter(|start| *start < range.end) {
-                copy.write_all_at(&sys::read_up_to(file, start, CALL_BYTES_MAX)?, start)?;
+                copy.write_all_at(&sys::read_up_to(file, start, (range.end - start).min(CALL_BYTES_MAX as u64) as usize)?, start)?;
                 return Ok(Some(start + CALL_BYTES_MAX as u64));
             }
             let (from, to) = (At::Fd(file), At::Fd(&copy));

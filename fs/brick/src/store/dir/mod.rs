@@ -221,7 +221,7 @@ impl BrickStore for DirStore {
     }
 
     fn set_aside(&mut self) -> Option<String> {
-        foreign::describe_lost(&self.index)
+        foreign::describe(&self.index)
     }
 
     fn sums(&mut self) -> Option<&mut dyn crate::store::SumStore> {

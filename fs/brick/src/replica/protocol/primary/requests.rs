@@ -1,7 +1,7 @@
 //! A request's path through the primary: admission to the order, the guards, the local disk, replication and the answer.
 
 use super::Primary;
-use super::seals::{broken_entries, broken_objects};
+use super::seals::{awaits_second_copy, broken_entries, broken_objects, may_have_lost_name};
 use crate::checksums::FileBlocks;
 use crate::replica::guards::snapshots::{names_hidden, objects, retire};
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
@@ -75,6 +75,8 @@ impl Primary {
             Resume::Confirmed(r) if self.is_frozen() && is_change(&r.fop) => self.pipeline.busy(cx, &r),
             Resume::Confirmed(r) => self.admit(cx, r, true),
             Resume::Unconfirmed(r) => self.admit(cx, r, false),
+            Resume::NamedElsewhere(r, gfid) if self.scrubs.has_searched_name(gfid) => self.admit(cx, r, true),
+            Resume::NamedElsewhere(r, _) => self.pipeline.busy(cx, &r),
         }
     }
 
@@ -247,6 +249,9 @@ impl Primary {
             self.pipeline.health.step_down(cx.others());
             return self.pipeline.busy(cx, r);
         }
+        if e == Errno::ENOENT && may_have_lost_name(cx, &r.fop) {
+            return self.answer_unapplied(cx, r, Err(Errno::EIO));
+        }
         let happened = r.retry && cx.sessions.is_doubtful(r.session, r.op) && has_happened(cx, &r.fop, e);
         // While another brick is asked the op counts as under way, so that a retry does not overtake it.
         if !happened && e == Errno::ENOENT && !confirmed && self.confirmer.confirm(cx, &mut self.pipeline, r) {
@@ -268,7 +273,8 @@ impl Primary {
         cx.order.done(ticket);
         let touches = match op {
             RepOp::DropOrphan(gfid) => {
-                let named = cx.attr(gfid).is_ok_and(|attr| attr.nlink > 0);
+                // A file that has lost its name is still in the index, unlike a deleted one.
+                let named = cx.attr(gfid).is_ok_and(|attr| attr.nlink > 0) || cx.store.heal_lost(gfid, false) == Ok(true);
                 if (cx.sessions.is_open(gfid) && !cx.has_left(gfid)) || named || self.guards.stripes.keeps_deleted_head(cx, gfid) {
                     return;
                 }
@@ -370,11 +376,14 @@ impl Primary {
         }
         cx.take_broken_seals();
         let mut result = objects(cx, &r).unwrap_or_else(|| access::query(cx, &r.fop));
-        // A second brick confirms a lookup. Without one the seal has to, while a better copy may return.
-        let is_unconfirmed = cx.group.in_sync.len() == 1 && cx.group.members.len() > 1;
-        let broken = broken_entries(cx, &r.fop, is_unconfirmed && matches!(r.fop, Fop::Lookup { .. }));
+        let checks_names = awaits_second_copy(cx) && matches!(r.fop, Fop::Lookup { .. });
+        let broken = broken_entries(cx, &r.fop, checks_names);
         if self.repairs_first(cx, &r, broken) || self.compares_first(cx, &r, &result) {
             return cx.order.done(ticket);
+        }
+        if let Some(blocks) = access::damaged_entry(cx, &r.fop, &result).filter(|_| !confirmed) {
+            cx.order.done(ticket);
+            return self.repair_for(cx, r, false, blocks);
         }
         if !self.repairs.undecided.censor(&r.fop, &mut result) {
             cx.order.done(ticket);
@@ -428,7 +437,9 @@ impl Primary {
         if let Ok(Reply::StatFs(mine)) = result {
             return self.confirmer.answer_statfs(cx, &mut self.pipeline, r, mine);
         }
-        let may_be_lost = result == Err(Errno::ENOENT) && !self.confirmer.hints.never_existed(&r.fop);
+        // The chunks of a deleted head are removed from all bricks, although this one may only have lost its other name.
+        let is_deleted = matches!(&result, Ok(Reply::Head(head)) if head.is_deleted);
+        let may_be_lost = is_deleted || (result == Err(Errno::ENOENT) && !self.confirmer.hints.never_existed(&r.fop));
         let may_be_wrong = !confirmed && result.is_ok() && self.has_unverified_name(cx, &r.fop);
         if !confirmed && (may_be_lost || may_be_wrong) && self.confirmer.confirm(cx, &mut self.pipeline, &r) {
             return;

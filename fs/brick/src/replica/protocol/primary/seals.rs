@@ -38,6 +38,16 @@ pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop, checks_names: bool) -> Vec<
     broken
 }
 
+/// A second brick confirms that a name is absent. Without one the seal has to, while a better copy may return.
+pub(super) const fn awaits_second_copy(cx: &Cx) -> bool {
+    cx.group.in_sync.len() == 1 && cx.group.members.len() > 1
+}
+
+/// Whether a name that a change has not found may come back with another brick.
+pub(super) fn may_have_lost_name(cx: &mut Cx, fop: &Fop) -> bool {
+    awaits_second_copy(cx) && cx.store.seals().is_some_and(|seals| fop.names().any(|(dir, _)| seals.check_names(dir) == NameCheck::Wrong))
+}
+
 impl Primary {
     /// Asks this brick's disk outside the order. `None`: that has met damage, which is being repaired.
     /// `checks_absence`: a failed lookup is verified by its directory's seal, as any lookup among versions is.
@@ -55,7 +65,11 @@ impl Primary {
             self.repairs.queue_suspects(cx, &broken, false, None);
         }
         let is_known = !self.repairs.undecided.forbids(fop) && self.repairs.undecided.censor(fop, &mut result);
-        broken.is_empty().then_some(if is_known { result } else { Err(record::DAMAGED) })
+        (broken.is_empty() && access::damaged_entry(cx, fop, &result).is_none()).then_some(if is_known {
+            result
+        } else {
+            Err(record::DAMAGED)
+        })
     }
 
     /// Has the damaged markers of snapshots judged. Those without a good copy are used as they are, unless a brick may return with one.

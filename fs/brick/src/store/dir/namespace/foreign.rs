@@ -3,9 +3,10 @@
 use super::far::name_of;
 use super::index::Index;
 use crate::store::SET_ASIDE;
-use crate::store::dir::sys::{self, Res};
+use crate::store::dir::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Errno, RENAME_NOREPLACE};
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 
 /// The file system's own directory, in a brick's root.
 pub const LOST_AND_FOUND: &str = "lost+found";
@@ -30,7 +31,24 @@ pub fn displace(index: &Index, dir: &File, path: &[u8]) -> Res<()> {
 }
 
 /// See [`crate::store::BrickStore::set_aside`].
-pub fn describe_lost(index: &Index) -> Option<String> {
+pub fn describe(index: &Index) -> Option<String> {
+    describe_found_by_fsck(index).or_else(|| describe_lost(index))
+}
+
+/// A file that fsck has linked into the disk's `lost+found` has one link too many, and is never freed or moved.
+fn describe_found_by_fsck(index: &Index) -> Option<String> {
+    let device = index.root().metadata().ok()?.dev();
+    let top = index.path().ancestors().take_while(|dir| dir.metadata().is_ok_and(|found| found.dev() == device)).last()?;
+    let path = top.join(LOST_AND_FOUND);
+    // The volume may have a directory of that name.
+    let dir = File::open(&path).ok().filter(|dir| At::Fd(dir).gfid() == Ok(None))?;
+    let is_ours = |name: &[u8]| At::Path(&dir, name).gfid().is_ok_and(|gfid| gfid.is_some());
+    sys::list(&dir, 0, 0).ok()?.iter().any(|entry| is_ours(&entry.name)).then(|| {
+        format!("{SET_ASIDE} by fsck in {}, where they count as hard links and block a rebalance; scrub the volume first", path.display())
+    })
+}
+
+fn describe_lost(index: &Index) -> Option<String> {
     let entries = sys::list(&sys::open_dir(index.private(), b"lost").ok()?, 0, 0).ok()?;
     let mut names =
         entries.iter().filter(|entry| !entry.name.is_empty()).map(|entry| format!("{:?}", String::from_utf8_lossy(&entry.name)));

@@ -172,9 +172,9 @@ impl SealStore for DirStore {
             SealCall::Inspect { gfid, lists } => return inspect(&mut self.index, gfid, lists).map(SealReturn::Evidence),
             SealCall::Reseal { gfid, expected, seal } => reseal(&mut self.index, gfid, expected, seal)?,
             SealCall::Retain { ref gfids, retention } => gfids.iter().for_each(|gfid| self.index.held.announce(*gfid, retention)),
-            SealCall::Save { gfid, ref path, retention, offset, end } => {
+            SealCall::Save { gfid, ref path, retention, offset, ref range } => {
                 let file = if let (Obj::Dir(dir), _) = self.index.find(gfid)? { dir } else { self.index.file(gfid)? };
-                let next = self.index.held.save((gfid, &file), (path.as_bytes(), retention), offset..end)?;
+                let next = self.index.held.save((gfid, &file), (path.as_bytes(), retention), offset, range)?;
                 return Ok(next.map_or(SealReturn::Done, SealReturn::Next));
             }
             SealCall::HasApplied { seq } => return Ok(SealReturn::Answer(positions::contains(self.index.private(), seq))),
@@ -185,6 +185,7 @@ impl SealStore for DirStore {
             SealCall::TakeVersion { gfid, source } => {
                 let (obj, _) = self.index.find(gfid)?;
                 self.index.sealer.take_version(obj.at(self.index.private()), source)?;
+                return Ok(SealReturn::Answer(self.is_broken(gfid, false)));
             }
             SealCall::Reindex { parent, ref name, gfid } => {
                 self.mark_dirty(gfid.bucket())?;

@@ -19,12 +19,13 @@ fn sealed_gfid(at: At<'_>) -> Res<Option<Gfid>> {
     Ok(record.filter(is_whole).map(|record| record.gfid))
 }
 
-/// No listing finds an index entry whose name is no gfid any more, but it would count as one of the file's names.
+/// An index entry whose name is damaged would count as one of the file's names. It is no gfid any more, or differs from this one in a byte.
 fn remove_misnamed_link(index: &Index, gfid: Gfid) -> Res<()> {
     let (bucket, (_, stat)) = (open_bucket(index.private(), gfid.bucket())?.ok_or(Errno::ENOENT)?, index.leaf(gfid)?);
     for entry in sys::entries(&bucket, 0, sys::LIST_BYTES_MAX).take(SEARCHED_MAX) {
         let name = entry?.name;
-        if parse_name(&name).is_none() && sys::is_same_inode(&sys::stat_at(&bucket, &name)?, &stat) {
+        let is_similar = |other: Gfid| other.0.iter().zip(gfid.0).filter(|(a, b)| *a != b).count() == 1;
+        if parse_name(&name).is_none_or(is_similar) && sys::is_same_inode(&sys::stat_at(&bucket, &name)?, &stat) {
             return sys::unlink(&bucket, &name);
         }
     }
