@@ -75,6 +75,9 @@ class Checks:
                 # Without a seal, only a scrub compares all attributes.
                 is_excused |= not self.is_sealed and when == AT_FIRST and bool({owner, SHARED} & self.damaged)
                 found = [it for it in result.result() if not is_excused or is_wrong_data(*it)]
+                if when == AT_FIRST and {owner, SHARED} & self.damaged:
+                    # A link count is right only once the file's other directories are repaired.
+                    found = [it for it in found if not it[1].startswith("links ")]
                 for kind, detail in found:
                     violation = Violation(owner, kind, f"{when}, {detail}")
                     if when == AT_FIRST and not self.good and self.allows_eio(owner) and (owner not in self.with_bad_data or not is_wrong_data(kind, detail)):

@@ -12,7 +12,7 @@ use crate::replica::recovery::heal_session::{HealReply, HealSession, Heals};
 use crate::replica::{BrickId, ClientRequest, Cx, LocalCopy};
 use crate::touches::named_objects;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FileKind, Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FileKind, Fop, FopResult, Gfid, Reply};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Most repairs that wait.
@@ -156,6 +156,10 @@ impl Repairs {
     pub fn queue_suspects(&mut self, cx: &mut Cx, suspects: &[Gfid], reads_data: bool, mut request: Option<ClientRequest>) {
         let mut objects = Vec::new();
         for &gfid in suspects {
+            if cx.attr(gfid) == Err(Errno::ENOENT) {
+                // The search restores its entry in the index, if that is all that it has lost.
+                Names::default().parent_of(cx, gfid);
+            }
             // A link with another text is created again, and then gets its name back.
             let is_replaceable = cx.attr(gfid).is_ok_and(|attr| !matches!(attr.kind, FileKind::File | FileKind::Dir));
             objects.push(gfid);

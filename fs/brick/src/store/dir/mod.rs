@@ -318,7 +318,7 @@ impl BrickStore for DirStore {
             }
         }
         let done = |()| Reply::Done;
-        match fop {
+        let result = match fop {
             Fop::Create { .. } | Fop::MkNod { .. } | Fop::MkDir { .. } | Fop::Symlink { .. } => {
                 creator.create(index, durability, fop, time, label).map(Reply::Attr)
             }
@@ -337,7 +337,11 @@ impl BrickStore for DirStore {
             Fop::SetXattr { gfid, name, value, flags } => attributes::set_xattr(index, durability, *gfid, name, value, *flags).map(done),
             Fop::RemoveXattr { gfid, name } => attributes::remove_xattr(index, durability, *gfid, name).map(done),
             _ => Err(Errno::EINVAL),
+        };
+        if result.is_ok() && index.sealer.is_on {
+            index.findings.known().note_change(fop);
         }
+        result
     }
 
     fn submit(&mut self, token: u64, op: DataOp) {

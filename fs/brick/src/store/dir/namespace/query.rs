@@ -4,7 +4,7 @@ use super::far;
 use super::index::{Index, Obj, leaf_path};
 use super::pointer::pointer_at;
 use crate::hints::for_each_subdir;
-use crate::store::dir::seal::sealer::entry_hash;
+use crate::store::dir::seal::{check_lookup, sealer::entry_hash};
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::{bits, check};
 use brickraft_vocabulary::acl::is_xfs_alias;
@@ -32,7 +32,9 @@ pub fn query(index: &mut Index, fop: &Fop) -> FopResult {
             check::name_of_query(*parent, name)?;
             let dir = index.hint(*parent).map_or_else(|| index.parent_dir(*parent), Ok)?;
             let name = &*index.far.path(*parent, name)?;
-            let (gfid, stat) = index.shown_entry(&dir, name)?.ok_or(Errno::ENOENT)?;
+            let found = index.shown_entry(&dir, name)?;
+            check_lookup(index, *parent, far::name_of(name), found.map(|(gfid, _)| gfid));
+            let (gfid, stat) = found.ok_or(Errno::ENOENT)?;
             if sys::is_dir(&stat) {
                 index.add_hint(&dir, name, gfid);
             }
@@ -112,6 +114,7 @@ fn read_dir(index: &mut Index, gfid: Gfid, dir: &Arc<File>, cookie: u64, bytes: 
         }
         // What vanished meanwhile, or is not ours, is left out.
         if let Some((id, stat)) = if plus { index.shown_entry(dir, &raw.name) } else { index.entry(dir, &raw.name) }? {
+            index.sealer.is_on.then(|| index.findings.known().insert(gfid, far::name_of(&raw.name), Some(id)));
             let (gfid, kind, attr) = match pointer_at(dir, &raw.name, &stat)? {
                 Some(Pointer { to, kind }) => (to, kind, None),
                 None => (id, sys::kind(&stat), plus.then(|| sys::attr(id, &stat))),

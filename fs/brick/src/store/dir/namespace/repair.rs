@@ -98,6 +98,7 @@ pub fn create(index: &mut Index, durability: &mut Durability, gfid: Gfid, kind: 
 
 pub fn place_dir(index: &mut Index, durability: &mut Durability, gfid: Gfid, parent: Gfid, name: &[u8]) -> Res<Option<Place>> {
     check::name(parent, name)?;
+    index.findings.forget_check(parent);
     check::new_node(gfid, FileKind::Dir, b"")?;
     let dir = index.parent_dir(parent)?;
     let (from, to) = (live_place(index, gfid)?, DirPlace::At(parent, name.to_vec()));
@@ -149,6 +150,7 @@ pub fn link(index: &mut Index, durability: &mut Durability, parent: Gfid, name: 
     }
     index.sealer.change_names(&dir, entry_hash(name, gfid), || sys::link(index.private(), &leaf_path(gfid), &dir, name))?;
     index.held.forget(gfid);
+    index.findings.forget_check(parent);
     durability.syncs.new_names().add(gfid, parent, name);
     Ok(())
 }
@@ -215,6 +217,7 @@ fn resolve_to_change(index: &mut Index, gfid: Gfid, place: &DirPlace) -> Res<(Ar
 }
 
 fn note_unlinked(index: &mut Index, gfid: Gfid, parent: Gfid, name: &[u8]) {
+    index.findings.known().remove(parent, name);
     let path = index.path_of(parent, name);
     index.held.note_unlinked(gfid, parent, path);
 }

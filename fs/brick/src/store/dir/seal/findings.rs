@@ -1,5 +1,6 @@
 //! The broken seals that lookups and listings come across.
 
+use super::known_names::KnownNames;
 use super::record::Record;
 use crate::store::dir::namespace::index::Index;
 use crate::store::dir::sys::{self, At};
@@ -50,11 +51,31 @@ pub struct Findings {
     /// By directory and cookie: the seal at the start of a listing, and the sum of its names so far.
     listings: Lru<(Gfid, u64), (Seal, u64)>,
     checked: Lru<Gfid, (DirState, NameCheck)>,
+    known: KnownNames,
 }
 
 impl Findings {
     pub fn new() -> Self {
-        Self { broken: Mutex::default(), resized: Vec::new(), listings: Lru::new(LISTINGS_MAX), checked: Lru::new(CHECKED_MAX) }
+        Self {
+            broken: Mutex::default(),
+            resized: Vec::new(),
+            listings: Lru::new(LISTINGS_MAX),
+            checked: Lru::new(CHECKED_MAX),
+            known: KnownNames::default(),
+        }
+    }
+
+    /// A directory counts as verified only while its names are known, so both are forgotten together.
+    pub fn known(&mut self) -> &mut KnownNames {
+        if self.known.is_full() {
+            self.known = KnownNames::default();
+            self.checked.clear();
+        }
+        &mut self.known
+    }
+
+    pub fn forget_check(&mut self, dir: Gfid) {
+        self.checked.remove(dir);
     }
 
     pub fn note(&self, gfid: Gfid) {

@@ -2,6 +2,7 @@
 
 pub mod digests;
 pub mod findings;
+mod known_names;
 mod positions;
 pub mod record;
 pub mod reindex;
@@ -34,9 +35,23 @@ fn inspect(index: &mut Index, gfid: Gfid, lists: bool) -> Res<Evidence> {
     let digests = digests::compute(gfid, obj.at(index.private()), &stat, true)?;
     let lists = lists && index.sealer.is_on && sys::is_dir(&stat) && stat.st_size <= LISTED_BYTES_MAX;
     let listing = lists.then(|| repair::entries(index, gfid, 0, LISTED_MAX)).transpose()?.filter(|(_, next)| *next == 0);
-    let names = listing.map(|(all, _)| all.iter().filter(|e| e.gfid != STRANGER).fold(0, |sum, e| sum ^ name_hash(&e.name, e.gfid)));
+    let names = listing.map(|(all, _)| {
+        let (known, own) = (index.findings.known(), all.iter().filter(|e| e.gfid != STRANGER));
+        own.inspect(|e| known.insert(gfid, &e.name, Some(e.gfid))).fold(0, |sum, e| sum ^ name_hash(&e.name, e.gfid))
+    });
     let has_lost_write = record.as_ref().is_some_and(|record| index.sealer.has_lost_write(record));
     Ok(Evidence { seal: record.and_then(|record| record.seal), digests, names, has_lost_write })
+}
+
+/// Verifies a directory if a lookup has not `found` what was there before.
+pub fn check_lookup(index: &mut Index, dir: Gfid, name: &[u8], found: Option<Gfid>) {
+    if index.sealer.is_on && index.findings.known().contradicts(dir, name, found) {
+        index.findings.known().remove(dir, name);
+        index.findings.forget_check(dir);
+        if inspect(index, dir, true).is_ok_and(|found| found.has_wrong_names()) {
+            index.findings.note(dir);
+        }
+    }
 }
 
 fn fingerprint(at: At<'_>) -> Option<Fingerprint> {
