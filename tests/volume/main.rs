@@ -26,6 +26,7 @@ mod midway;
 mod mounts;
 mod moved;
 mod options;
+mod outage_damage;
 mod racks;
 mod recovery;
 mod refusals;

@@ -5,6 +5,7 @@ use crate::clean_stop::stop_and_start;
 use crate::lab::Lab;
 use crate::support::text;
 use crate::writer::write_durably;
+use brickraft_fs::store::XATTR_GFID;
 use std::fs;
 use std::io::Write;
 
@@ -65,4 +66,16 @@ fn a_brick_repairs_the_last_copy_before_it_is_replaced() {
     rot(&lab.brick_dir(0).join("file"), 5000);
     host.ok(&["volume", "replace-brick", "rep", &lab.hosts[1].brick_name("brick"), &lab.hosts[1].brick_name("new"), "commit", "force"]);
     assert!(fs::read(host.mount("h3", "rep", "mnt").join("file")).expect("read") == [7; 20_000]);
+}
+
+#[test]
+fn a_marker_that_has_lost_its_gfid_deletes_no_snapshot() {
+    let lab = Lab::with_volume();
+    write_durably(&lab.hosts[2].mount("h3", "rep", "mnt").join("file"), b"old").expect("write");
+    lab.hosts[2].ok(&["volume", "snapshot", "create", "first", "rep", "no-timestamp"]);
+    let marker = lab.brick_dir(lab.primary()).join(".brickraft/far/snapshots/1");
+    stop_and_start(&lab, || rustix::fs::lremovexattr(marker, XATTR_GFID).expect("remove"));
+    let mount = lab.hosts[2].mount("h3", "rep", "mnt");
+    fs::write(mount.join("file"), b"new").expect("write");
+    assert_eq!(fs::read(mount.join(".snaps/first/file")).expect("read"), b"old");
 }

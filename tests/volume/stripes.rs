@@ -321,3 +321,17 @@ fn a_rotten_chunk_is_read_from_its_other_copy_or_reported_by_the_path_of_its_fil
     assert_eq!(read_after_rot([9000, 9001]).map(drop).expect_err("it was served").raw_os_error(), Some(5));
     crate::bad_copies::wait_for_status(&lab, "no good copy: /vm/images/disk.");
 }
+
+#[test]
+fn a_name_that_one_brick_has_lost_keeps_the_chunks() {
+    let lab = start_volume();
+    let mount = lab.hosts[2].mount("h1,h2,h3", "rep", "mnt");
+    let content = fill(&mount.join("one"), 8);
+    sh(&mount, "ln one two; sync .");
+    let primary = brick(&lab, 0, lab.states().iter().position(|state| state == "primary").expect("a primary"));
+    sh(&primary, "time=$(stat -c %y .); rm two; touch -d \"$time\" .");
+    sh(&mount, "rm one; sync .");
+    lab.hosts[2].unmount("mnt");
+    wait_for("the name to return without being used", HEAL, || primary.join("two").exists().then_some(()));
+    assert_content(&lab.hosts[2].mount("h1,h2,h3", "rep", "mnt").join("two"), &content);
+}

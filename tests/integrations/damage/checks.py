@@ -62,7 +62,9 @@ class Checks:
         self.only_copies: set[str] = set()
 
     def allows_eio(self, owner: str) -> bool:
-        return not self.is_decidable and bool({owner, SHARED} & self.damaged)
+        # The listing of the root and all snapshots depend on the names in far/, which the specimens share.
+        shares_names = bool(self.damaged) and self.model.features.get(owner, SHARED) in (SHARED, "snapshot")
+        return not self.is_decidable and (shares_names or bool({owner, SHARED} & self.damaged))
 
     def read(self, when: str, skipped: frozenset[str] = frozenset(), reported: frozenset[str] = frozenset(), lists: bool = False) -> Iterator[Violation]:
         """Where no copy wins, the `reported` specimens may have the primary's attributes and names. Their data must not be wrong."""

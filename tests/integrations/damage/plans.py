@@ -29,7 +29,9 @@ REGRESSIONS = [
     Case("directory", "it", "names-and-inode", "revert"),
 ]
 # A listing must not show these. The primary notices them alone while it runs, and with a second brick after a restart.
-LISTED = [Case(feature, "it", *damage) for feature in ["small", "large"] for damage in [("inode", "revert"), ("data", "truncate")]]
+LISTED = [Case(feature, "it", *damage) for feature in ["small", "large"] for damage in [("inode", "revert"), ("data", "truncate"), ("size", "flip")]]
+# A snapshot must not take a lost version for an unchanged object.
+LISTED += [Case("snapshot", "far/ID.ID/1/it", "entry", "remove"), Case("directory", "it/empty", "size", "flip")]
 LISTINGS = [Scenario("primary", moment, "list", 2, LEVELS[0]) for moment in ["dirty", "stopped"]]
 
 

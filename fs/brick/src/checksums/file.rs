@@ -35,9 +35,8 @@ impl<'a, S: SumSource + ?Sized> FileSums<'a, S> {
             Some(Err(damaged)) => Some(Header::salvage(damaged, size, store.next_in_companion(gfid, 0)?.is_some())),
             decoded => decoded.and_then(Result::ok),
         };
-        let mut header =
-            stored.clone().unwrap_or(Header { mark: Mark::default(), size: (size == 0).then_some(0), inline: Some(Vec::new()) });
-        if generations.is_in_doubt(header.mark) {
+        let mut header = stored.clone().unwrap_or(Header { size: (size == 0).then_some(0), ..Header::NEW });
+        if generations.is_in_doubt(header.mark) && header != Header::NEW {
             header.size = header.size.map(|_| size);
         }
         Ok(Self { store, generations, gfid, size, header, stored, in_flight: 0..0 })

@@ -31,7 +31,15 @@ pub fn check_bytes(bytes: &[u8]) -> [u8; 2] {
     (crc32fast::hash(bytes) as u16).to_le_bytes()
 }
 
+/// The header of a file that was never written.
+pub fn new_header() -> Vec<u8> {
+    Header::NEW.encode()
+}
+
 impl Header {
+    /// Each change replaces it first, so no crash leaves its size in doubt.
+    pub const NEW: Self = Self { mark: Mark(0), size: Some(0), inline: Some(Vec::new()) };
+
     pub fn encode(&self) -> Vec<u8> {
         let first = self.mark.0 | if self.inline.is_none() { HAS_COMPANION } else { 0 };
         let mut bytes = postcard::to_allocvec(&(first.to_le_bytes(), self.size.map_or(0, |size| size + 1))).expect("plain data");

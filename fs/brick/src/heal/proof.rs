@@ -198,16 +198,16 @@ pub(super) async fn mark_both_unreadable(cx: &Cx, gfid: Gfid) -> Result<(), Errn
     mark_unreadable(cx, cx.target, gfid).await
 }
 
-/// By how much the source's names contradict their seal, if they do.
-pub(super) async fn imbalance(cx: &Cx, dir: Gfid) -> Result<Option<u64>, Errno> {
-    Ok(inspect_fully(cx, cx.source, dir, true).await?.imbalance().filter(|sum| *sum != 0))
-}
-
 /// As [`pass_on_damage`], for a directory whose names the target has got from the source. Otherwise that copy would win the next repair.
 pub(super) async fn pass_on_imbalance(cx: &Cx, dir: Gfid) -> Result<(), Errno> {
-    let Some(imbalance) = imbalance(cx, dir).await? else { return Ok(()) };
+    let source = inspect_fully(cx, cx.source, dir, true).await?;
+    let Some(imbalance) = source.imbalance().filter(|_| source.has_wrong_names()) else { return Ok(()) };
     let found = inspect_fully(cx, cx.target, dir, true).await?;
     cx.note_damaged(dir);
+    if found.names == source.recorded().names {
+        // They were copied before the damage.
+        return Ok(());
+    }
     seals::replace(cx, cx.target, dir, &found, Seal { names: found.names.map(|sum| sum ^ imbalance), ..found.recorded() }).await.map(drop)
 }
 

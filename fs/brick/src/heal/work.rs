@@ -9,8 +9,8 @@ use super::healer::HealItem;
 use super::leg::{Leg, Span};
 use super::loss::{Loss, hold_nameless, note_nameless, restore};
 use super::proof::{
-    Proof, excuse_unreadable, hold_if_cut, hold_if_newer, imbalance, mark_both_unreadable, pass_on_damage, pass_on_imbalance,
-    remove_unknown_names, verify_size, verify_source,
+    Proof, excuse_unreadable, hold_if_cut, hold_if_newer, mark_both_unreadable, pass_on_damage, pass_on_imbalance, remove_unknown_names,
+    verify_size, verify_source,
 };
 use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
@@ -419,7 +419,7 @@ async fn heal_dir(cx: &Cx, gfid: Gfid, target: Option<&ObjectInfo>, item: &HealI
             seals::renew_names(cx, cx.target, gfid).await?;
         }
         let is_copied = cx.loss != Loss::Ignore && !cx.is_current_at_target(gfid) && cx.state().touched.contains(&gfid);
-        if is_copied && imbalance(cx, gfid).await?.is_some() {
+        if is_copied && seals::inspect_fully(cx, cx.source, gfid, true).await?.has_wrong_names() {
             cx.state().unbalanced.insert(gfid);
         }
     } else if let Some(names) = names {

@@ -201,6 +201,11 @@ impl<S: Disk + ?Sized> Context<S> {
         self.group.in_sync.iter().copied().filter(|&b| b != self.brick).collect()
     }
 
+    /// Whether this is the only brick in sync, and another one may return with a better copy.
+    pub const fn awaits_second_copy(&self) -> bool {
+        self.group.in_sync.len() == 1 && self.group.members.len() > 1
+    }
+
     /// The other bricks of the group, in sync or not.
     pub fn other_members(&self) -> Vec<BrickId> {
         self.group.members.iter().copied().filter(|&b| b != self.brick).collect()

@@ -100,7 +100,7 @@ pub fn query_with_sizes(cx: &mut Cx, fop: &Fop) -> FopResult {
 /// Whether a file is longer than recorded, and another copy can tell which of the two sizes is right.
 fn is_too_long(cx: &mut Cx, &Attr { gfid, size, .. }: &Attr) -> bool {
     cx.checksums.suspects.is_damaged(gfid)
-        && is_repairable(cx, gfid)
+        && (is_repairable(cx, gfid) || cx.awaits_second_copy())
         && cx.checksums.wrong_size(&mut cx.store, gfid).is_some_and(|recorded| recorded < size)
 }
 

@@ -50,8 +50,11 @@ impl SnapshotView<'_> {
         seals.check_names(*parent) == NameCheck::TooMany
     }
 
-    /// Whether a bucket's directories of versions have lost a name on all copies. What is missing would look unchanged.
+    /// Whether a bucket's directories of versions, or their parent, have lost a name on all copies in sync. What is missing would look unchanged.
     pub fn has_lost_versions(&mut self, bucket: Bucket) -> Result<bool, Errno> {
+        if self.cx.awaits_second_copy() && self.cx.store.seals().is_some_and(|seals| seals.check_names(Gfid::FAR) == NameCheck::Wrong) {
+            return Ok(true);
+        }
         let (cuts, undecided) = (self.primary.guards.snapshots.index.cuts(self.cx, bucket)?, &self.primary.repairs.undecided);
         Ok(undecided.contains(past_dir(bucket)) || cuts.iter().any(|cut| undecided.contains(cut_dir(bucket, *cut))))
     }

@@ -1,7 +1,7 @@
 //! A request's path through the primary: admission to the order, the guards, the local disk, replication and the answer.
 
 use super::Primary;
-use super::seals::{awaits_second_copy, broken_entries, broken_objects, may_have_lost_name};
+use super::seals::{broken_entries, broken_objects, may_have_lost_name};
 use crate::checksums::FileBlocks;
 use crate::replica::guards::snapshots::{names_hidden, objects, retire};
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
@@ -376,14 +376,15 @@ impl Primary {
         }
         cx.take_broken_seals();
         let mut result = objects(cx, &r).unwrap_or_else(|| access::query(cx, &r.fop));
-        let checks_names = awaits_second_copy(cx) && matches!(r.fop, Fop::Lookup { .. });
+        // A second brick confirms a lookup. Without one the seal has to.
+        let checks_names = cx.awaits_second_copy() && matches!(r.fop, Fop::Lookup { .. });
         let broken = broken_entries(cx, &r.fop, checks_names);
         if self.repairs_first(cx, &r, broken) || self.compares_first(cx, &r, &result) {
             return cx.order.done(ticket);
         }
-        if let Some(blocks) = access::damaged_entry(cx, &r.fop, &result).filter(|_| !confirmed) {
+        if let Some(blocks) = access::damaged_entry(cx, &r.fop, &result).filter(|_| !confirmed || cx.awaits_second_copy()) {
             cx.order.done(ticket);
-            return self.repair_for(cx, r, false, blocks);
+            return self.repair_for(cx, r, confirmed, blocks);
         }
         if !self.repairs.undecided.censor(&r.fop, &mut result) {
             cx.order.done(ticket);

@@ -38,14 +38,9 @@ pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop, checks_names: bool) -> Vec<
     broken
 }
 
-/// A second brick confirms that a name is absent. Without one the seal has to, while a better copy may return.
-pub(super) const fn awaits_second_copy(cx: &Cx) -> bool {
-    cx.group.in_sync.len() == 1 && cx.group.members.len() > 1
-}
-
 /// Whether a name that a change has not found may come back with another brick.
 pub(super) fn may_have_lost_name(cx: &mut Cx, fop: &Fop) -> bool {
-    awaits_second_copy(cx) && cx.store.seals().is_some_and(|seals| fop.names().any(|(dir, _)| seals.check_names(dir) == NameCheck::Wrong))
+    cx.awaits_second_copy() && cx.store.seals().is_some_and(|seals| fop.names().any(|(dir, _)| seals.check_names(dir) == NameCheck::Wrong))
 }
 
 impl Primary {
@@ -64,12 +59,9 @@ impl Primary {
         if !broken.is_empty() && self.repairs.has_room() {
             self.repairs.queue_suspects(cx, &broken, false, None);
         }
-        let is_known = !self.repairs.undecided.forbids(fop) && self.repairs.undecided.censor(fop, &mut result);
-        (broken.is_empty() && access::damaged_entry(cx, fop, &result).is_none()).then_some(if is_known {
-            result
-        } else {
-            Err(record::DAMAGED)
-        })
+        let is_too_long = access::damaged_entry(cx, fop, &result).is_some();
+        let is_known = !is_too_long && !self.repairs.undecided.forbids(fop) && self.repairs.undecided.censor(fop, &mut result);
+        (broken.is_empty() && (!is_too_long || cx.awaits_second_copy())).then_some(if is_known { result } else { Err(record::DAMAGED) })
     }
 
     /// Has the damaged markers of snapshots judged. Those without a good copy are used as they are, unless a brick may return with one.

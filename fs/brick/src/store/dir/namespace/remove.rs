@@ -66,7 +66,10 @@ impl Remover {
         // The other link is the index's.
         let (is_dir, is_last) = (sys::is_dir(&stat), stat.st_nlink == 2);
         if !is_dir && is_last && self.open.contains(&gfid) {
-            index.make_orphan(gfid)?;
+            if if_any(index.make_orphan(gfid))?.is_none() {
+                // The index has lost it, so the other link is a name.
+                return unlink(index);
+            }
             return unlink(index).inspect_err(|_| _ = index.restore_orphan(gfid));
         }
         unlink(index)?;

@@ -4,11 +4,12 @@
 use super::digests::compute;
 use super::record::{Record, TAIL_BYTES};
 use super::versions::VersionCache;
+use crate::checksums::layout::new_header;
 use crate::store::XATTR_CHECKSUMS;
 use crate::store::dir::namespace::far::name_of;
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::seals::{Digests, Seal, Stamp, name_hash};
-use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use std::fs::File;
 
 /// As [`name_hash`], for a name's path.
@@ -58,14 +59,14 @@ impl Sealer {
 
     /// Gives its gfid to a new object, which has no names and no extended attributes yet.
     pub fn create(&self, gfid: Gfid, at: At<'_>) -> Res<()> {
-        let seal = |stat| {
-            let digests = Some(compute(gfid, at, &stat, false)?);
-            let version = if let Stamp::Operation(version) = self.stamp { version } else { 0 };
-            Ok(Seal { version, is_unconfirmed: false, digests, names: sys::is_dir(&stat).then_some(0) })
-        };
-        let seal = self.is_on.then(|| at.stat().and_then(seal)).transpose()?;
-        self.write(at, &Record { gfid, seal, header: Some(Vec::new()) })?;
-        seal.inspect(|seal| self.versions.confirm(gfid, seal.version));
+        if !self.is_on {
+            return Record { gfid, seal: None, header: None }.write(at);
+        }
+        let (stat, version) = (at.stat()?, if let Stamp::Operation(version) = self.stamp { version } else { 0 });
+        let (digests, names) = (Some(compute(gfid, at, &stat, false)?), sys::is_dir(&stat).then_some(0));
+        let header = Some(if sys::kind(&stat) == FileKind::File { new_header() } else { Vec::new() });
+        self.write(at, &Record { gfid, seal: Some(Seal { version, is_unconfirmed: false, digests, names }), header })?;
+        self.versions.confirm(gfid, version);
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Seals and held objects.
 
 use super::*;
-use crate::store::seals::{Evidence, Retention, SealCall, SealReturn, SealStore, Stamp};
+use crate::store::seals::{Evidence, NameCheck, Retention, SealCall, SealReturn, SealStore, Stamp};
 use std::os::unix::fs::PermissionsExt;
 
 fn evidence(b: &mut InDir, gfid: Gfid) -> Evidence {
@@ -130,4 +130,15 @@ fn a_copy_that_has_lost_a_write_stays_behind_through_later_changes() {
     let found = evidence(&mut b, id(3));
     assert_eq!((found.is_verified(), found.recorded().version, found.has_lost_write), (true, 1, true));
     assert!(b.store().is_broken(id(3), false));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_name_that_is_lost_after_its_directory_was_verified_is_missed() {
+    let mut b = sealed();
+    assert_eq!(b.store().check_names(id(1)), NameCheck::Passed);
+    b.store().apply(&create(id(1), "new", id(5)), &CTX).unwrap();
+    std::fs::remove_file(b.path().join("d/f")).unwrap();
+    assert_eq!(b.store().query(&Fop::Lookup { parent: id(1), name: name("f") }), Err(Errno::ENOENT));
+    assert_eq!((b.store().take_broken(), b.store().check_names(id(1))), (vec![id(1)], NameCheck::Wrong));
 }

@@ -1,0 +1,79 @@
+//! A disk's fault and a change of the same file, while one of two bricks is away.
+
+use crate::clean_stop::stop_and_start;
+use crate::lab::Lab;
+use crate::support::{command, run};
+use crate::writer::write_durably;
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+const OLD: [u8; 16_384] = [7; 16_384];
+
+fn write_at(path: &Path, offset: u64) -> std::io::Result<()> {
+    File::options().write(true).open(path).and_then(|file| file.write_all_at(&[8; 50], offset).and_then(|()| file.sync_all()))
+}
+
+/// Returns a function that brings back the size, the times and the attributes that a brick's file has now.
+fn save_inode(file: &Path) -> impl FnOnce() + use<> {
+    let (file, inode) = (file.to_owned(), file.metadata().expect("stat"));
+    let attributes = ["trusted.brickraft.gfid", "trusted.brickraft.ck"].map(|name| {
+        let mut value = [0; 256];
+        let len = rustix::fs::getxattr(&file, name, &mut value).expect("an attribute");
+        (name, value[..len].to_vec())
+    });
+    move || {
+        let file = File::options().write(true).open(file).expect("open");
+        file.set_len(inode.len()).and_then(|()| file.set_modified(inode.modified()?)).expect("revert");
+        for (name, value) in attributes {
+            rustix::fs::fsetxattr(&file, name, &value, rustix::fs::XattrFlags::empty()).expect("revert");
+        }
+    }
+}
+
+fn volume_with(names: &[&str]) -> Lab {
+    let lab = Lab::with_volume();
+    let mount = lab.hosts[2].mount("h3", "rep", "mnt");
+    names.iter().for_each(|name| write_durably(&mount.join(name), &OLD).expect("write"));
+    stop_and_start(&lab, || {});
+    lab
+}
+
+#[test]
+fn what_the_only_brick_in_sync_loses_comes_back_or_is_an_error() {
+    let mut lab = volume_with(&["short", "gone"]);
+    let primary = lab.primary();
+    lab.hosts[1 - primary].kill();
+    let (brick, mount) = (lab.brick_dir(primary), lab.hosts[2].mount("h3", "rep", "mnt"));
+    write_at(&mount.join("gone"), 0).expect("write");
+    run(command(["truncate", "--size=4096"]).arg(brick.join("short")));
+    assert!(write_at(&mount.join("short"), 4096).is_err(), "the rest of that block would become zeros");
+    lab.hosts[2].unmount("mnt");
+    run(command(["find", ".", "-samefile", "gone", "-delete"]).current_dir(&brick));
+    lab.hosts[1 - primary].start();
+    lab.whole();
+    let mount = lab.hosts[2].mount("h3", "rep", "mnt");
+    assert!(fs::read(mount.join("short")).expect("read") == OLD);
+    assert_eq!(fs::read(mount.join("gone")).err().as_ref().and_then(Errno::from_io_error), Some(Errno::IO));
+    let held = fs::read_dir(lab.brick_dir(1 - primary).join(".brickraft/held/permanent")).expect("list");
+    assert!(held.map(|entry| fs::read(entry.expect("list").path()).expect("read")).eq([OLD]));
+}
+
+#[test]
+fn a_heal_restores_a_lost_end_and_its_copy_wins_against_a_lost_write() {
+    let mut lab = volume_with(&["renamed", "healed"]);
+    let (end, new) = (OLD.len() as u64, [&OLD[..], &[8; 50]].concat());
+    let [revert_target, revert_source] = [(1, "renamed"), (0, "healed")].map(|(host, name)| save_inode(&lab.brick_dir(host).join(name)));
+    write_at(&lab.hosts[2].mount("h3", "rep", "mnt").join("renamed"), end).expect("write");
+    stop_and_start(&lab, || {});
+    lab.hosts[1].kill();
+    revert_target();
+    let mount = lab.hosts[2].mount("h3", "rep", "mnt");
+    fs::rename(mount.join("renamed"), mount.join("new")).and_then(|()| write_at(&mount.join("healed"), end)).expect("change");
+    lab.hosts[1].start();
+    lab.whole();
+    assert!(fs::read(lab.brick_dir(1).join("new")).expect("read") == new);
+    stop_and_start(&lab, revert_source);
+    assert!(fs::read(lab.hosts[2].mount("h3", "rep", "mnt").join("healed")).expect("read") == new);
+}
