@@ -56,8 +56,7 @@ fn what_the_only_brick_in_sync_loses_comes_back_or_is_an_error() {
     let mount = lab.hosts[2].mount("h3", "rep", "mnt");
     assert!(fs::read(mount.join("short")).expect("read") == OLD);
     assert_eq!(fs::read(mount.join("gone")).err().as_ref().and_then(Errno::from_io_error), Some(Errno::IO));
-    let held = fs::read_dir(lab.brick_dir(1 - primary).join(".brickraft/held/permanent")).expect("list");
-    assert!(held.map(|entry| fs::read(entry.expect("list").path()).expect("read")).eq([OLD]));
+    assert!(fs::read(lab.brick_dir(1 - primary).join("gone")).expect("read") == OLD);
 }
 
 #[test]

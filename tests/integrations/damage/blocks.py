@@ -88,8 +88,10 @@ def damage_block(program: str, work: Path, saved: Path, case: Case) -> Iterator[
     yield case
     if case.part == "fsck":
         bed.run(*FSCK[case.feature], image(VICTIM), check=False)
-    bed.attach(PEER)
-    bed.attach(VICTIM, check=False)
+    # Other rounds have mounted copies of the same images.
+    options = ["nouuid"] if case.feature == "xfs" else []
+    bed.attach(PEER, *options)
+    bed.attach(VICTIM, *options, check=False)
     checks = Checks(bed, pickle.loads((saved / "record").read_bytes()), {SHARED}, is_decidable=True)
     bed.boot(*SERVERS)
     bed.start_volume()

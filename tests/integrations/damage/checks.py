@@ -8,6 +8,7 @@ stuck                   a server has exited, or a command has failed or hung
 """
 
 import errno
+import os
 from concurrent.futures import ThreadPoolExecutor
 from typing import Iterator, NamedTuple
 
@@ -176,7 +177,9 @@ class Checks:
         if self.good and SHARED not in reported:
             others = [brick for group in range(bed.groups) for brick in bed.bricks(group) if not brick.startswith(f"{VICTIM}:")]
             bed.volume("remove-brick", "replica", 1, *others, "force", "--no-scrub")
-            yield from self.read("from the repaired brick alone", reported)
+            found = list(self.read("from the repaired brick alone", reported))
+            # XFS shuts down when it first allocates from a damaged tree, which no scrub can foresee.
+            yield from (it for it in found if it.kind != "error" or os.path.exists(directory(bed.victim)))
 
     def run(self, use: str) -> Iterator[Violation]:
         self.bed.settle()

@@ -110,8 +110,8 @@ class Testbed(Cluster):
     def wait_for_checkpoint(self) -> None:
         self.wait_for("a checkpoint", lambda: not json.loads(self.volume("heal", "info", "--json"))["groups"][0]["dirty_buckets"], 1)
 
-    def attach(self, server: str, check: bool = True) -> None:
-        self.run("mount", "-o", "loop,noatime", image(server), disk(server), check=check)
+    def attach(self, server: str, *options: str, check: bool = True) -> None:
+        self.run("mount", "-o", ",".join(["loop", "noatime", *options]), image(server), disk(server), check=check)
 
     def detach(self, server: str) -> None:
         def is_detached() -> bool:

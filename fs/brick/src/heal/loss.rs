@@ -12,7 +12,7 @@
 use super::calls::{ExactAttr, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::{Cx, OBJECTS_MAX, lock};
 use super::judge::Permit;
-use super::proof::mark_both_unreadable;
+use super::proof::{mark_both_unreadable, mark_unreadable};
 use super::seals;
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
@@ -120,7 +120,6 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
         }
         if copy.attr.kind == FileKind::File && has_missed_write(cx, gfid) {
             mark_both_unreadable(cx, gfid).await?;
-            seals::save(cx, cx.target, gfid, &format!("<gfid:{gfid}> (an earlier state)"), Retention::Permanent, 0..u64::MAX).await?;
         }
     }
     // Users may have removed the directory that it was in, or made something else of its name.
@@ -153,6 +152,15 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
 /// Whether the journals show that a file may have been written after the target had left.
 fn has_missed_write(cx: &Cx, gfid: Gfid) -> bool {
     !cx.is_unchanged(gfid) && cx.plan.items.get(&gfid).is_some_and(|item| !item.data.is_empty())
+}
+
+/// The source lacks a file that still has a name on the target. Either the next round removes that, or the source has lost the file.
+/// Then a repair must not take the target's copy for the latest.
+pub(super) async fn distrust_leftover(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
+    let is_outdated = cx.loss != Loss::Ignore
+        && has_missed_write(cx, gfid)
+        && cx.stat(cx.target, gfid).await?.is_some_and(|copy| copy.attr.kind == FileKind::File);
+    if is_outdated { mark_unreadable(cx, cx.target, gfid).await } else { Ok(()) }
 }
 
 /// Remembers a file of the source that has no name.

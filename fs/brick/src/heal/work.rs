@@ -7,7 +7,7 @@ use super::cx::{Cx, lock};
 use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
-use super::loss::{Loss, hold_nameless, note_nameless, restore};
+use super::loss::{Loss, distrust_leftover, hold_nameless, note_nameless, restore};
 use super::proof::{
     Proof, excuse_unreadable, hold_if_cut, hold_if_newer, mark_both_unreadable, pass_on_damage, pass_on_imbalance, remove_unknown_names,
     verify_size, verify_source,
@@ -91,6 +91,8 @@ async fn settle(cx: &Cx) -> Result<(), Errno> {
             cx.state().gone.extend(named);
         } else if !gone.is_empty() {
             cx.counts().unresolved += named.len() as u64;
+            Window::run_all(ITEMS_MAX, named.into_iter().map(|gfid| async move { cx.set_aside(gfid, distrust_leftover(cx, gfid).await) }))
+                .await?;
         }
         if gone.is_empty() {
             let limbo = wire::gfids(cx.tell(HealCall::Limbo).await?)?;

@@ -92,6 +92,11 @@ impl Arbitration {
                 None => Outcome::Unverified,
             });
             self.actions.clear();
+            if changes.is_some() {
+                // The brick must not return before a heal has made this object right.
+                cx.journal.note_failure(&[self.gfid]);
+                let _ = cx.store.mark_dirty(self.gfid.bucket());
+            }
             match changes {
                 Some(_) if brick == cx.brick => pipeline.health.step_down(cx.others()),
                 Some(_) => _ = pipeline.health.evict(brick),

@@ -5,7 +5,7 @@ use crate::checksums::HealExecutor;
 use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::repair_call::RepairCall;
 use crate::heal::scrub::{Job, Next, Pace, Patrol};
-use crate::heal::{HealCall, HealResult, Pass};
+use crate::heal::{HealCall, HealPlan, HealResult, Pass};
 use crate::replica::paths::{note_about, paths};
 use crate::replica::protocol::tasks::Waiter;
 use crate::replica::{Cx, Role};
@@ -13,7 +13,7 @@ use crate::store::seals::NameCheck;
 use crate::store::{Access, BucketSet, NO_GOOD_COPY};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::checksum::BLOCK_BYTES;
-use brickraft_vocabulary::fop::{Errno, Gfid, TimeSpec};
+use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, TimeSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -137,6 +137,9 @@ impl Integrity {
         }
         cx.journal.log_noted(&mut cx.store);
         let result = HealExecutor { checksums: &mut cx.checksums, store: &mut cx.store }.execute(call);
+        if result == Err(Errno::EIO) {
+            leave_if_unlistable(cx, call);
+        }
         if let (HealCall::Link { gfid, .. }, Ok(_)) = (call, &result) {
             // It may have been an orphan, which its next unlink must not keep.
             cx.store.keep_orphan(*gfid, false)?;
@@ -187,4 +190,18 @@ impl Integrity {
             let _ = cx.store.mark_dirty(gfid.bucket());
         }
     }
+}
+
+/// The disk has failed a call. If that has listed the index, no scrub can verify this brick. It leaves, and its heal lists the same again.
+fn leave_if_unlistable(cx: &mut Cx, call: &HealCall) {
+    let buckets: Vec<_> = match *call {
+        _ if cx.role == Role::Outsider || cx.group.in_sync.len() == 1 => return,
+        HealCall::Objects { bucket, .. } => vec![bucket],
+        HealCall::Filled { part } => (0..=u8::MAX).map(|low| Bucket(u16::from_be_bytes([part, low]))).collect(),
+        _ => return,
+    };
+    cx.journal.note(|set| set.note_plan(HealPlan::buckets(buckets.iter().copied())));
+    cx.journal.log_noted(&mut cx.store);
+    let _ = buckets.iter().try_for_each(|bucket| cx.store.mark_dirty(*bucket));
+    cx.fatal("the disk cannot read .brickraft/index; run fsck".to_owned());
 }

@@ -267,6 +267,8 @@ impl Repairs {
                 step => return (step == Step::More).then_some(RepairStep::Continued),
             },
             Stage::Arbitrating(arbitration) => match arbitration.step(cx, local, pipeline) {
+                // The next primary has a good copy.
+                Step::Finished if pipeline.health.has_failed() => job.request.take().iter().for_each(|request| pipeline.busy(cx, request)),
                 Step::Finished => {
                     // The request must not come back for ever.
                     let outcome =

@@ -1,7 +1,7 @@
 //! A request's path through the primary: admission to the order, the guards, the local disk, replication and the answer.
 
 use super::Primary;
-use super::seals::{broken_entries, broken_objects, may_have_lost_name};
+use super::seals::{broken_entries, broken_objects, find_again, may_have_lost_name};
 use crate::checksums::FileBlocks;
 use crate::replica::guards::snapshots::{names_hidden, objects, retire};
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
@@ -437,6 +437,9 @@ impl Primary {
         }
         if let Ok(Reply::StatFs(mine)) = result {
             return self.confirmer.answer_statfs(cx, &mut self.pipeline, r, mine);
+        }
+        if result == Err(Errno::ENOENT) && !confirmed && find_again(cx, &r) {
+            return self.admit(cx, r, true);
         }
         // The chunks of a deleted head are removed from all bricks, although this one may only have lost its other name.
         let is_deleted = matches!(&result, Ok(Reply::Head(head)) if head.is_deleted);

@@ -2,11 +2,13 @@
 
 use super::Primary;
 use crate::replica::guards::snapshots::names_hidden;
+use crate::replica::paths::Names;
 use crate::replica::verify::{access, confirm::Purpose, first_use::FirstUse};
 use crate::replica::{ClientRequest, Cx, ReplicaError};
-use crate::store::seals::NameCheck;
+use crate::store::seals::{NameCheck, SealCall};
 use crate::touches::named_objects;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid};
+use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::snapshot::record;
 
@@ -41,6 +43,19 @@ pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop, checks_names: bool) -> Vec<
 /// Whether a name that a change has not found may come back with another brick.
 pub(super) fn may_have_lost_name(cx: &mut Cx, fop: &Fop) -> bool {
     cx.awaits_second_copy() && cx.store.seals().is_some_and(|seals| fop.names().any(|(dir, _)| seals.check_names(dir) == NameCheck::Wrong))
+}
+
+/// A mount's query has not found its object, and no second brick can confirm that. Returns whether the object had only lost its gfid or
+/// its entry in the index, and has that back.
+pub(super) fn find_again(cx: &mut Cx, r: &ClientRequest) -> bool {
+    let (Fop::Open { gfid, .. } | Fop::ReadDir { gfid, .. } | Fop::ReadLink { gfid } | Fop::ListXattr { gfid }) = r.fop else {
+        return false;
+    };
+    if cx.group.in_sync.len() > 1 || cx.format_level < FormatLevel::V5 || r.fence == UNCACHED || cx.attr(gfid).is_ok() {
+        return false;
+    }
+    cx.store.seals().map(|seals| seals.execute(&SealCall::Inspect { gfid, lists: false }));
+    cx.attr(gfid).is_ok() || Names::default().parent_of(cx, gfid).is_some()
 }
 
 impl Primary {
