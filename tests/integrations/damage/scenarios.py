@@ -26,6 +26,8 @@ MOMENTS = {
 }
 LEVELS = [5, 4]
 SEALED_LEVEL = 5
+# Without a seal or a majority, nothing tells such a name from one that the other copy has lost.
+FORGED_NAMES = [("entry", "flip"), ("entry", "revert"), ("names", "revert"), ("names-and-inode", "revert"), ("text", "swap")]
 
 
 class Case(NamedTuple):
@@ -62,6 +64,8 @@ class Scenario(NamedTuple):
         if self.is_alone and self.moment in ("stopped", "power-cut") and case.part.endswith("inode") and case.damage == "revert":
             # After a restart, only another copy can show that a valid inode is an older one.
             return self.copies > 1 and self.use in ("heal", "rebalance") and self.level >= SEALED_LEVEL
+        if self.level < SEALED_LEVEL and self.copies < 3 and case[2:] in FORGED_NAMES:
+            return False
         # Without seals or a second copy, only data can be verified.
         return case.part == "data" or case.damage == "none" or self.level >= SEALED_LEVEL or not self.is_alone
 

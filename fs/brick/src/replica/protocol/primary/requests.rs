@@ -13,7 +13,7 @@ use crate::replica::protocol::{order::Mode::Exclusive, sessions::Known};
 use crate::replica::recovery::lineage::Lineage;
 use crate::replica::verify::{access, confirm::Resume};
 use crate::replica::{ClientRequest, Cx, LocalCopy, RepOp, ReplicaError};
-use crate::store::{DataDone, DataOp};
+use crate::store::{DataDone, DataOp, seals::SealCall};
 use crate::touches::{is_change, named_objects};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, TimeSpec};
@@ -417,7 +417,11 @@ impl Primary {
 
     /// A query has met damage. It runs once more after a repair.
     fn repair_for(&mut self, cx: &mut Cx, r: ClientRequest, was_tried: bool, blocks: FileBlocks) {
-        if was_tried {
+        let header = was_tried.then(|| cx.store.seals().map(|seals| seals.execute(&SealCall::RecordedSize { gfid: blocks.0 }))).flatten();
+        if header == Some(Err(Errno::EIO)) {
+            // The disk cannot read the checksums, so it is another brick's turn.
+            self.answer_query(cx, r, true, Err(Errno::EIO), Bytes::new())
+        } else if was_tried {
             cx.refuse(&r, ReplicaError::Errno(Errno::EIO))
         } else {
             self.blocks.queue_request(cx, &mut self.pipeline, blocks, r)
