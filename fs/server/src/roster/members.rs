@@ -61,12 +61,14 @@ struct Member {
     /// Those of its grant, and whether that has the whole scope. `None`: it has to renew.
     terms: Option<(Terms, bool)>,
     is_active: bool,
+    /// When it was last heard, plus the time since in which the brick could not take renewals.
+    silent_since: Instant,
 }
 
 impl Member {
     fn new(record: Record, serial: u64, now: Instant) -> Self {
         let lease = record.timeout.lease() + MARGIN;
-        Self { record, serial, durable: None, id: random(), heard: now, lease, terms: None, is_active: false }
+        Self { record, serial, durable: None, id: random(), heard: now, lease, terms: None, is_active: false, silent_since: now }
     }
 }
 
@@ -89,8 +91,6 @@ pub(super) struct Roster {
     unlisted: BTreeMap<u64, Unlisted>,
     /// Until when the kernels of members that have reported may use their caches.
     cached: BTreeMap<u64, Instant>,
-    /// Silence counts from then, because the brick could not take renewals before.
-    pub listening_since: Instant,
 }
 
 impl Roster {
@@ -103,7 +103,7 @@ impl Roster {
         let members: BTreeMap<_, _> = records.iter().filter_map(member).collect();
         let unlisted = members.keys().map(|session| (*session, Unlisted::Inherited)).collect();
         let (queue, revocations, cached) = Default::default();
-        Self { store, queue, revocations, heartbeats, members, unlisted, cached, listening_since: since }
+        Self { store, queue, revocations, heartbeats, members, unlisted, cached }
     }
 
     /// Enrols the sessions that were active when the volume was upgraded, each with whether it may have the exclusive lease.
@@ -282,6 +282,11 @@ impl Roster {
         }
     }
 
+    /// The brick could not take renewals for this long, which does not count as anybody's silence.
+    pub fn excuse_silence(&mut self, now: Instant, pause: Duration) {
+        self.members.values_mut().for_each(|member| member.silent_since = (member.heard.max(member.silent_since) + pause).min(now));
+    }
+
     /// Takes note of heartbeats, of their absence, and of new terms. To be called periodically.
     pub fn review(&mut self, now: Instant, table: &mut LeaseTable, terms_of: impl Fn(u64) -> Terms) -> Review {
         let (mut review, mut expired, is_single) = (Review::default(), Vec::new(), self.members.len() == 1);
@@ -301,7 +306,7 @@ impl Roster {
                 review.has_lapses = true;
             }
             expired
-                .extend((has_lapsed && now >= member.heard.max(self.listening_since) + member.record.timeout.expiry()).then_some(session));
+                .extend((has_lapsed && now >= member.heard.max(member.silent_since) + member.record.timeout.expiry()).then_some(session));
         }
         review.must_renew.iter().for_each(|session| self.stop_extending(*session));
         review.has_lapses |= !expired.is_empty();

@@ -127,9 +127,9 @@ impl BrickServer {
         let has_absentees = state.get().is_some_and(|roster| roster.has_absentees());
         self.core(|core| core.set_lock_expiry(state.timeout.get().expiry(), has_absentees));
         let Some(mut roster) = state.get() else { return };
-        let was_paused = state.tenure().is_some_and(|mut tenure| now >= std::mem::replace(&mut tenure.reviewed, now) + NOTICE);
-        if was_paused || !self.may_grant() {
-            roster.listening_since = now;
+        let elapsed = state.tenure().map_or(Duration::ZERO, |mut tenure| now - std::mem::replace(&mut tenure.reviewed, now));
+        if elapsed >= NOTICE || !self.may_grant() {
+            roster.excuse_silence(now, elapsed);
         }
         let review = self.leases.update(|table| roster.review(now, table, |session| self.terms(session, false)));
         if roster.queue.last() > roster.queue.committed {

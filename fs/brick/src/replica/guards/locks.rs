@@ -340,10 +340,11 @@ impl Locks {
     /// Answers requests that have waited for a [`WAIT_MAX`]. Time in which this brick could not listen does not count as silence.
     fn tick(&mut self, cx: &mut Cx) {
         let now = cx.now;
-        let deaf = now >= cx.lease || now.since(self.ticked) >= PAUSE || self.since.is_none();
-        self.ticked = now;
-        if deaf {
-            self.holds.values_mut().for_each(|h| h.heard = now);
+        let elapsed = now.since(std::mem::replace(&mut self.ticked, now));
+        if now >= cx.lease || elapsed >= PAUSE || self.since.is_none() {
+            // Starting the timeout again would keep a lock for ever while the lease lapses now and then.
+            let times = self.holds.values_mut().map(|h| &mut h.heard).chain(self.heard.values_mut());
+            times.for_each(|heard| *heard = heard.after(elapsed).min(now));
         }
         // Holds from before an upgrade have no record yet.
         if cx.hold_records.take_is_new() {

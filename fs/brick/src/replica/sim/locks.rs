@@ -208,3 +208,16 @@ fn two_mounts_never_have_one_lock() {
     let checked: Vec<_> = mounts.iter().map(|m| m.checked).collect();
     assert!(checked.iter().all(|&n| n > 50), "{checked:?}");
 }
+
+#[test]
+fn a_silent_holder_loses_its_lock_although_the_primary_pauses_again_and_again() {
+    let mut w = world(1, 2);
+    take(&mut w, 0, 50);
+    let mut is_granted = || {
+        w.nodes.get_mut(&1).unwrap().paused = w.now.after(ms(1100));
+        w.run_for(ms(3000));
+        act(&mut w, 1, lock(60, LockHow::Try)) == Ok(Reply::Done)
+    };
+    assert!(!is_granted(), "the pause is not the holder's silence");
+    assert!((0..5).any(|_| is_granted()));
+}
