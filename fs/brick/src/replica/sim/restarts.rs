@@ -1,9 +1,10 @@
-//! All bricks of a group lose power, and one of them is damaged meanwhile.
+//! All bricks of a group stop at once.
 
-use super::client::register;
-use super::recipes::{act, content, world, write, wrote};
+use super::client::{log, register};
+use super::recipes::{act, begin, content, world, write, wrote};
 use super::world::ms;
-use brickraft_vocabulary::fop::Fop;
+use brickraft_vocabulary::fop::{Fop, SetAttr};
+use std::time::Duration;
 
 #[test]
 fn rot_in_an_open_region_is_neither_served_nor_spread() {
@@ -19,5 +20,26 @@ fn rot_in_an_open_region_is_neither_served_nor_spread() {
         act(&mut w, 0, Fop::Read { gfid: register(0), offset: 0, len: 8 }).unwrap();
         assert_eq!(w.clients[0].last_read, written, "brick {victim} is damaged");
         assert_eq!(content(&mut w, 0), written, "brick {victim} is damaged");
+    }
+}
+
+#[test]
+fn a_retried_append_is_not_repeated_however_much_has_followed_it() {
+    const SIZE: u64 = 40 << 20;
+    for was_applied in [false, true] {
+        let mut w = world(1, 2);
+        w.client_cut.extend((!was_applied).then_some((0, 1)));
+        begin(&mut w, 0, Fop::Append { gfid: log() });
+        while was_applied && w.picture(1)["/log"].0.size == 0 {
+            w.run_for(Duration::from_micros(10));
+        }
+        w.client_cut.insert((0, 1));
+        act(&mut w, 1, Fop::SetAttr { gfid: log(), set: SetAttr { size: Some(SIZE), ..SetAttr::default() } }).unwrap();
+        w.crash(1);
+        w.start(1);
+        w.client_cut.clear();
+        w.run_until("an answer", Duration::from_secs(30), |w| w.clients[0].is_idle());
+        assert_eq!(w.clients[0].results.last().unwrap().is_err(), was_applied);
+        assert_eq!(w.picture(1)["/log"].0.size, if was_applied { SIZE } else { SIZE + 8 });
     }
 }

@@ -1,6 +1,7 @@
 //! A request's path through the primary: admission to the order, the guards, the local disk, replication and the answer.
 
 use super::Primary;
+use super::appends::Retry;
 use super::seals::{broken_entries, broken_objects, find_again, may_have_lost_name};
 use crate::checksums::FileBlocks;
 use crate::replica::guards::snapshots::{names_hidden, objects, retire};
@@ -150,9 +151,9 @@ impl Primary {
         if self.repairs_first(cx, &r, broken) {
             return cx.order.done(ticket);
         }
-        if self.appends.may_repeat(cx, &r) {
+        if let retry @ (Retry::IsUnknownYet | Retry::MayRepeat) = self.appends.check(cx, &r) {
             cx.order.done(ticket);
-            return self.answer_unapplied(cx, &r, Err(Errno::EIO));
+            return if retry == Retry::MayRepeat { self.answer_unapplied(cx, &r, Err(Errno::EIO)) } else { self.pipeline.busy(cx, &r) };
         }
         self.repairs.undecided.note_change(&r.fop);
         let admission = self.guards.admit(cx, &mut self.pipeline, &mut r, &behind);
