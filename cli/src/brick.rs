@@ -27,7 +27,7 @@ pub(crate) enum Brick {
         #[arg(required = true, value_name = "BRICK_DIRECTORY")]
         bricks: Vec<PathBuf>,
     },
-    /// List what repairs have put aside on a brick, or copy one object back; no server is needed
+    /// List what repairs have put aside on a brick, or copy one object back; only a striped file needs a server
     Held(held::Held),
 }
 

@@ -335,3 +335,19 @@ fn a_name_that_one_brick_has_lost_keeps_the_chunks() {
     wait_for("the name to return without being used", HEAL, || primary.join("two").exists().then_some(()));
     assert_content(&lab.hosts[2].mount("h1,h2,h3", "rep", "mnt").join("two"), &content);
 }
+
+#[test]
+fn a_held_head_is_restored_with_its_chunks_or_not_at_all() {
+    let (lab, [mount, _]) = start();
+    let content = fill(&mount.join("file"), 9);
+    let n = (0..3).find(|&n| brick(&lab, n, 0).join("file").symlink_metadata().is_ok_and(|head| head.is_file())).expect("the head's group");
+    sh(&brick(&lab, n, 0), "mkdir -p .brickraft/held/permanent && cp -a file .brickraft/held/permanent/head");
+    let (host, dir) = (&lab.hosts[n], lab.hosts[n].brick(&format!("g{n}")));
+    let to = host.dir.join("restored");
+    let restore = ["brick", "held", &dir, "--restore", "head", "--to", to.to_str().expect("plain path")];
+    host.ok(&restore);
+    assert_content(&host.path(&to), &content);
+    fs::remove_file(host.path(&to)).and_then(|()| fs::remove_file(mount.join("file"))).expect("remove");
+    wait_for("the chunks to go", HEAL, || (0..3).all(|n| chunks(&brick(&lab, n, 0)).is_empty()).then_some(()));
+    assert!(text(&host.output(&restore).stderr).contains("a chunk is gone") && !host.path(&to).exists());
+}

@@ -3,7 +3,10 @@
 use crate::Context_;
 use anyhow::{Context, Result, ensure};
 use brickraft_fs::store::{HeldObject, PlainBrick};
-use brickraft_management::export::copy_object;
+use brickraft_fs::volume::ClientOptions;
+use brickraft_management::client;
+use brickraft_management::export::restore_held;
+use brickraft_management::speaker::Speaker;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
@@ -31,7 +34,7 @@ impl Held {
             let object = objects.iter().find(|object| object.id == *id);
             let object = object.with_context(|| format!("no object has the id {id:?}; run the command without flags for the list"))?;
             let Some(to) = &self.to else { return Ok(fs::remove_file(&object.location)?) };
-            return restore(object, to).with_context(|| format!("copy {} to {}", object.location.display(), to.display()));
+            return restore(c, &self.brick, object, to).with_context(|| format!("copy {} to {}", object.location.display(), to.display()));
         }
         objects.sort_by(|a, b| a.path.cmp(&b.path));
         c.print.show(&objects, |objects| {
@@ -44,11 +47,12 @@ impl Held {
     }
 }
 
-fn restore(object: &HeldObject, to: &Path) -> Result<()> {
-    ensure!(!object.is_striped, "it is only the start of a striped file; restoring those is not supported yet");
+fn restore(c: &Context_, brick: &Path, object: &HeldObject, to: &Path) -> Result<()> {
     let is_in_brick = std::path::absolute(to)?.ancestors().any(|dir| PlainBrick::look(dir).is_ok());
     ensure!(!is_in_brick, "that is a brick's directory; name a path in a mount of the volume");
-    copy_object(&object.location, to)?;
+    let credential = if let Speaker::With(credential) = &c.speaker { Some(credential.clone()) } else { None };
+    let connect = |volume: &str| Ok(client::open(std::slice::from_ref(&c.server), volume, ClientOptions::default(), credential)?);
+    restore_held(brick, &object.location, to, connect)?;
     if object.location.symlink_metadata()?.is_file() {
         File::open(to)?.sync_all()?;
         let is_damaged = PlainBrick::contradicts_attributes(&File::open(&object.location)?)?;

@@ -10,6 +10,8 @@
 //!
 //! A restore does bring extents back, so the changes that free their space carry a [`ReclaimTicket`].
 
+#[doc(hidden)]
+pub mod reader;
 mod reclaim;
 mod sizes;
 

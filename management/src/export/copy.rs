@@ -38,23 +38,6 @@ pub(super) fn make(from: &Path, meta: &Metadata, to: &Path, copied: &mut dyn FnM
     Ok(extents::subtract(&extents::allocated(&input, 0, u64::MAX)?, &extents::allocated(&output, 0, u64::MAX)?))
 }
 
-/// Copies one object that is not a directory to a new name, with its holes and attributes.
-///
-/// # Errors
-/// The disks'. No part of the copy stays.
-pub fn copy_object(from: &Path, to: &Path) -> io::Result<()> {
-    let meta = from.symlink_metadata()?;
-    // The cleanup must not remove it if `from` cannot be opened.
-    if to.symlink_metadata().is_ok() {
-        return Err(rustix::io::Errno::EXIST.into());
-    }
-    let copied = make(from, &meta, to, &mut |_| {}).and_then(|_| dress(from, &meta, to));
-    if copied.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::AlreadyExists) {
-        let _ = std::fs::remove_file(to);
-    }
-    copied
-}
-
 /// Opens a file of a brick. One that is replaced by a pipe meanwhile must not hold us up.
 pub(super) fn open(path: &Path) -> io::Result<File> {
     let flags = i32::try_from((fs::OFlags::NOFOLLOW | fs::OFlags::NONBLOCK).bits()).unwrap_or_default();

@@ -4,12 +4,13 @@
 //! the brick of the other group. Where groups are missing, the rest is exported ([`lost`]).
 
 mod copy;
+mod held;
 mod lost;
 mod share;
 mod stripes;
 
 #[doc(hidden)]
-pub use copy::copy_object;
+pub use held::restore_held;
 pub(crate) use share::Share;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};

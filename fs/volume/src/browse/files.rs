@@ -2,7 +2,7 @@
 
 use super::lock;
 use super::reader::Reader;
-use super::striped::StripedFile;
+use super::striped::{self, file_error};
 use crate::distribute::BACKGROUND;
 use brickraft_driver::sync::Mutex;
 use brickraft_driver::thread;
@@ -10,6 +10,7 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::lru::Lru;
 use brickraft_vocabulary::snapshot::Cut;
+use brickraft_vocabulary::stripe::reader::StripedFile;
 use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, UNIT};
 use bytes::Bytes;
 use std::ops::Range;
@@ -74,7 +75,7 @@ impl Files {
         if let Some(file) = lock(&self.files).get(key(reader, gfid)) {
             return Ok(file);
         }
-        let file = Arc::new(File { striped: StripedFile::open(reader, gfid)?, stream: Mutex::default() });
+        let file = Arc::new(File { striped: striped::open(reader, gfid)?, stream: Mutex::default() });
         lock(&self.files).put(key(reader, gfid), Arc::clone(&file));
         Ok(file)
     }
@@ -93,7 +94,8 @@ impl Files {
     }
 
     pub fn seek(&self, reader: &Reader, gfid: Gfid, offset: u64, whence: u32) -> Result<u64, Errno> {
-        self.file(reader, gfid)?.striped.seek(reader, offset, whence)
+        let file = &self.file(reader, gfid)?.striped;
+        file.seek(reader, offset, whence).map_err(|e| file_error(file, e))
     }
 
     pub fn read(&self, reader: &Reader, gfid: Gfid, offset: u64, len: u32) -> Result<Bytes, Errno> {
@@ -104,7 +106,8 @@ impl Files {
         let file = self.file(reader, gfid)?;
         let (ahead, size) = (lock(&file.stream).advance(offset, len), file.striped.head.attr.size);
         (ahead.start..ahead.end.min(size.div_ceil(UNIT))).for_each(|index| self.prefetch(reader, &file, index));
-        self.prefetched(key(reader, gfid), offset..end.min(size)).map_or_else(|| file.striped.read(reader, offset, len), Ok)
+        let read = || file.striped.read(reader, offset, len).map_err(|e| file_error(&file.striped, e));
+        self.prefetched(key(reader, gfid), offset..end.min(size)).map_or_else(read, Ok)
     }
 
     fn prefetch(&self, reader: &Reader, file: &Arc<File>, index: u64) {

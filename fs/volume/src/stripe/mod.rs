@@ -31,7 +31,6 @@ use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
-pub(crate) use read::pieces;
 pub(crate) use sizes::DIRECT;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -5,27 +5,14 @@ use super::sizes::SizedHead;
 use super::{Stripe, lock};
 use crate::direct::read_into_part;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SEEK_HOLE};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::intent::UNCACHED;
-use brickraft_vocabulary::stripe::{BAD_LAYOUT, Column, HEAD_BYTES_MIN, Head, WRONG_LAYOUT};
+use brickraft_vocabulary::stripe::reader::{self, Piece, pieces, with_lost_range, within_object};
+use brickraft_vocabulary::stripe::{BAD_LAYOUT, Column, HEAD_BYTES_MIN, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
 use std::sync::Arc;
-
-/// A head or chunk, an offset in it, and a length.
-type Piece = (Gfid, u64, usize);
-
-/// Where the `len` bytes from `at` on are, as far as the file goes.
-pub(crate) fn pieces(head: &Head, mut at: u64, len: u64) -> impl Iterator<Item = Piece> {
-    let end = at.saturating_add(len).min(head.attr.size);
-    std::iter::from_fn(move || {
-        let (extent, stop) = (at < end).then(|| head.layout.segment(at))?;
-        let (gfid, offset, stop) = extent.map_or((head.attr.gfid, at, stop), |extent| extent.locate(at));
-        let start = std::mem::replace(&mut at, stop.min(end));
-        Some((gfid, offset, (at - start) as usize))
-    })
-}
 
 /// The end of a short head is not the end of the file.
 fn check_head_size(head: SizedHead) -> Result<SizedHead, Errno> {
@@ -126,7 +113,7 @@ impl<V: Translator> Stripe<V> {
         Ok(data.into())
     }
 
-    pub(super) fn seek(&self, caller: &Caller, file: Gfid, mut at: u64, whence: u32) -> Result<u64, Errno> {
+    pub(super) fn seek(&self, caller: &Caller, file: Gfid, at: u64, whence: u32) -> Result<u64, Errno> {
         let ask = |gfid, offset, fence| match self.groups.call_through_as(
             caller,
             &Fop::Lseek { gfid, offset, whence },
@@ -140,14 +127,14 @@ impl<V: Translator> Stripe<V> {
             Err(WRONG_LAYOUT) => {}
             unstriped => return unstriped,
         }
-        // In one object, whose end is the start of an endless hole.
-        let search = |gfid, offset| match ask(gfid, offset, UNCACHED) {
-            Err(Errno::ENXIO) => Ok(if whence == SEEK_HOLE { offset } else { u64::MAX }),
-            found => found.map_err(|e| self.chunk_error(caller, (file, gfid), e)),
+        let search = |gfid, offset| {
+            within_object(ask(gfid, offset, UNCACHED), offset, whence).map_err(|e| self.chunk_error(caller, (file, gfid), e))
         };
         let head = self.groups.chunks.sized_head(caller, file)?;
-        let search_chunk = |column: Column<'_>, at| {
-            let (chunk, offset, required) = (column.gfid(), column.share_of(at), head.sizes.required(column));
+        let size = self.torn_size(caller, &head)?.unwrap_or(head.attr.size);
+        reader::seek((&head.layout, size), at, whence, |column, offset| {
+            let Some(column) = column else { return search(file, offset) };
+            let (chunk, required) = (column.gfid(), head.sizes.required(column));
             let size = if !head.sizes.knows(column) {
                 self.size_if_short(caller, &head, column)?.unwrap_or(required)
             } else if offset < required {
@@ -155,29 +142,7 @@ impl<V: Translator> Stripe<V> {
             } else {
                 required
             };
-            // A lost range counts as data, so that a copy reads it and gets the error.
-            let found = match search(chunk, offset)? {
-                found if size >= required || found < size => found,
-                _ if whence == SEEK_HOLE => required,
-                _ => offset.max(size),
-            };
-            Ok::<_, Errno>(column.file_offset(found))
-        };
-        let size = self.torn_size(caller, &head)?.unwrap_or(head.attr.size);
-        let is_inside = at < size;
-        while at < size {
-            let (extent, end) = head.layout.segment(at);
-            let found = match extent {
-                None => search(file, at)?,
-                Some(extent) => {
-                    extent.columns().try_fold(u64::MAX, |first, column| search_chunk(column, at).map(|found| first.min(found)))?
-                }
-            };
-            if found < end.min(size) {
-                return Ok(found);
-            }
-            at = end;
-        }
-        if whence == SEEK_HOLE && is_inside { Ok(size) } else { Err(Errno::ENXIO) }
+            Ok(with_lost_range(search(chunk, offset)?, offset, whence, size, required))
+        })
     }
 }
