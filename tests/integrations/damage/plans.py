@@ -25,6 +25,7 @@ REGRESSIONS = [
     Case("large", "it", "data", "flip"),
     Case("small", "it", "trusted.brickraft.gfid", "revert"),
     Case("directory", "it", "inode", "swap"),
+    Case("directory", "it", "trusted.brickraft.gfid", "zero"),
     Case("moved", "it/second", "entry", "revert"),
     Case("directory", "it", "names-and-inode", "revert"),
 ]

@@ -81,27 +81,30 @@ class Labels:
         # The specimen and the label of each gfid.
         self.known: dict[str, tuple[str, str]] = {}
         self.buckets: dict[str, str] = {}
+        self.specimens: set[str] = set()
 
     def add_specimen(self, name: str, gfid: str) -> None:
         self.known[gfid], self.buckets[gfid[:4]] = (name, "top"), name
+        self.specimens.add(name)
 
     def of(self, path: str) -> tuple[str, str]:
         owners = [self.known[gfid][0] if gfid in self.known else self.buckets.get(gfid[:4], SHARED) for gfid in GFID.findall(path)]
         label = re.sub(r"/[0-9a-f]{2}(?=/|$)", "/XX", path.removeprefix(".brickraft/"))
         label = GFID.sub(lambda gfid: self.known.get(gfid[0], ("", "ID"))[1], re.sub(r"log\..*", "log.ID", label))
         parts = label.replace("far/top.ID/", "").split("/")
-        label = "/".join("NAME" if part in self.buckets.values() or re.fullmatch(r"new\d+", part) else part for part in parts)
+        label = "/".join("NAME" if part in self.specimens or re.fullmatch(r"new\d+", part) else part for part in parts)
         return next((owner for owner in owners if owner != SHARED), SHARED), label or "root"
 
     def assign(self, listing: Listing) -> dict[tuple[str, str], Entry]:
         """One entry for each owner and label."""
         named = {path: entry for path, entry in objects(listing).items() if entry.gfid}
         for path, entry in named.items():
-            if self.of(path)[0] != SHARED and len(GFID.findall(path)) == 2 and self.known.get(GFID.findall(path)[0], ("", ""))[1] == "top":
-                self.known.setdefault(entry.gfid, (self.of(path)[0], entry.path.name))
+            if len(gfids := GFID.findall(path)) == 2 and self.known.get(gfids[0], ("", ""))[1] == "top":
+                self.known.setdefault(entry.gfid, (self.known[gfids[0]][0], entry.path.name))
         for path, entry in named.items():
             # Chunks and versions: their own gfids say nothing.
-            self.known.setdefault(entry.gfid, (self.of(path)[0], "ID"))
+            if entry.gfid not in self.known:
+                self.known[entry.gfid] = self.of(path)[0], "ID"
         return {self.of(path): entry for path, entry in reversed(listing.items())}
 
 

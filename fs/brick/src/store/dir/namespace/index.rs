@@ -207,9 +207,10 @@ impl Index {
         self.files.put(gfid, Arc::new(file));
     }
 
-    /// Keeps the subdirectory `name` open, because a tree walk asks for it next.
+    /// Keeps the subdirectory `name` open, because a tree walk asks for it next. A damaged one may have any gfid.
     pub fn add_hint(&mut self, parent: &File, name: &[u8], gfid: Gfid) {
         if self.cached_dir(gfid).or_else(|| self.hints.get(gfid)).is_none()
+            && !self.findings.is_noted(gfid)
             && let Ok(dir) = sys::open_dir(parent, name)
         {
             self.hints.insert(gfid, Arc::new(dir));

@@ -84,6 +84,10 @@ impl Findings {
         broken.push(gfid);
     }
 
+    pub fn is_noted(&mut self, gfid: Gfid) -> bool {
+        self.broken.get_mut().unwrap_or_else(PoisonError::into_inner).contains(&gfid)
+    }
+
     pub fn note_resized(&mut self, gfid: Gfid) {
         self.resized.truncate(RESIZED_MAX - 1);
         self.resized.push(gfid);
