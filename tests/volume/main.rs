@@ -31,6 +31,7 @@ mod racks;
 mod recovery;
 mod refusals;
 mod replace;
+mod reported_damage;
 mod restart_damage;
 mod restore;
 mod scale;

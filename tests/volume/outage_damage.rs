@@ -2,21 +2,21 @@
 
 use crate::clean_stop::stop_and_start;
 use crate::lab::Lab;
-use crate::support::{command, run};
+use crate::support::{command, run, text};
 use crate::writer::write_durably;
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-const OLD: [u8; 16_384] = [7; 16_384];
+pub const OLD: [u8; 16_384] = [7; 16_384];
 
-fn write_at(path: &Path, offset: u64) -> std::io::Result<()> {
+pub fn write_at(path: &Path, offset: u64) -> std::io::Result<()> {
     File::options().write(true).open(path).and_then(|file| file.write_all_at(&[8; 50], offset).and_then(|()| file.sync_all()))
 }
 
 /// Returns a function that brings back the size, the times and the attributes that a brick's file has now.
-fn save_inode(file: &Path) -> impl FnOnce() + use<> {
+pub fn save_inode(file: &Path) -> impl FnOnce() + use<> {
     let (file, inode) = (file.to_owned(), file.metadata().expect("stat"));
     let attributes = ["trusted.brickraft.gfid", "trusted.brickraft.ck"].map(|name| {
         let mut value = [0; 256];
@@ -32,7 +32,7 @@ fn save_inode(file: &Path) -> impl FnOnce() + use<> {
     }
 }
 
-fn volume_with(names: &[&str]) -> Lab {
+pub fn volume_with(names: &[&str]) -> Lab {
     let lab = Lab::with_volume();
     let mount = lab.hosts[2].mount("h3", "rep", "mnt");
     names.iter().for_each(|name| write_durably(&mount.join(name), &OLD).expect("write"));
@@ -75,4 +75,41 @@ fn a_heal_restores_a_lost_end_and_its_copy_wins_against_a_lost_write() {
     assert!(fs::read(lab.brick_dir(1).join("new")).expect("read") == new);
     stop_and_start(&lab, revert_source);
     assert!(fs::read(lab.hosts[2].mount("h3", "rep", "mnt").join("healed")).expect("read") == new);
+}
+
+#[test]
+fn an_overwrite_that_the_source_has_lost_comes_back_from_the_returning_brick() {
+    let mut lab = Lab::with_volume();
+    let (primary, file) = (lab.primary(), lab.hosts[2].mount("h3", "rep", "mnt").join("file"));
+    write_durably(&file, &OLD).expect("write");
+    let revert = save_inode(&lab.brick_dir(primary).join("file"));
+    write_at(&file, 0).expect("write");
+    lab.hosts[2].unmount("mnt");
+    lab.hosts[1 - primary].kill();
+    revert();
+    lab.hosts[1 - primary].start();
+    lab.whole();
+    assert!(fs::read(lab.hosts[2].mount("h3", "rep", "mnt").join("file")).expect("read") == [&[8; 50], &OLD[50..]].concat());
+}
+
+#[test]
+fn a_lost_name_that_no_other_copy_had_is_reported_and_its_file_is_kept() {
+    let mut lab = Lab::with_volume();
+    let (primary, mount) = (lab.primary(), lab.hosts[2].mount("h3", "rep", "mnt"));
+    for dir in ["renamed", "replaced"].map(|name| mount.join(name)) {
+        fs::create_dir(&dir).and_then(|()| write_durably(&dir.join("old"), b"old")).expect("write");
+    }
+    stop_and_start(&lab, || {});
+    lab.hosts[1 - primary].kill();
+    let (mount, brick) = (lab.hosts[2].mount("h3", "rep", "mnt"), lab.brick_dir(primary));
+    write_durably(&mount.join("replaced/new"), b"precious").expect("write");
+    fs::rename(mount.join("replaced/new"), mount.join("replaced/old")).expect("rename");
+    fs::rename(mount.join("renamed/old"), mount.join("renamed/new")).expect("rename");
+    lab.hosts[2].unmount("mnt");
+    run(command(["rm", "renamed/new", "replaced/old"]).current_dir(&brick));
+    lab.hosts[1 - primary].start();
+    lab.whole();
+    let scrub = lab.hosts[2].output(&["volume", "scrub", "rep", "--wait"]);
+    assert!(["/renamed", "/replaced"].iter().all(|dir| text(&scrub.stderr).contains(dir)), "{scrub:?}");
+    run(command(["grep", "-rq", "precious"]).arg(brick.join(".brickraft/held/permanent")));
 }

@@ -3,11 +3,13 @@
 use crate::bad_copies::rot;
 use crate::clean_stop::stop_and_start;
 use crate::lab::Lab;
-use crate::support::text;
+use crate::outage_damage::{OLD, save_inode, volume_with, write_at};
+use crate::support::{command, text, wait_for};
 use crate::writer::write_durably;
 use brickraft_fs::store::XATTR_GFID;
 use std::fs;
 use std::io::Write;
+use std::time::Duration;
 
 #[test]
 fn rot_beside_the_last_write_before_a_crash_is_repaired() {
@@ -78,4 +80,29 @@ fn a_marker_that_has_lost_its_gfid_deletes_no_snapshot() {
     let mount = lab.hosts[2].mount("h3", "rep", "mnt");
     fs::write(mount.join("file"), b"new").expect("write");
     assert_eq!(fs::read(mount.join(".snaps/first/file")).expect("read"), b"old");
+}
+
+#[test]
+fn a_snapshot_has_the_write_that_the_primary_has_lost() {
+    let lab = volume_with(&["file"]);
+    let revert = save_inode(&lab.brick_dir(lab.primary()).join("file"));
+    write_at(&lab.hosts[2].mount("h3", "rep", "mnt").join("file"), OLD.len() as u64).expect("write");
+    lab.hosts[2].ok(&["volume", "snapshot", "create", "first", "rep", "no-timestamp"]);
+    stop_and_start(&lab, revert);
+    assert!(fs::read(lab.hosts[2].mount("h3", "rep", "mnt").join(".snaps/first/file")).expect("read") == [&OLD[..], &[8; 50]].concat());
+}
+
+#[test]
+fn a_restore_brings_back_a_deleted_file_whose_hidden_name_the_primary_has_lost() {
+    let lab = Lab::with_volume();
+    let (host, far) = (&lab.hosts[2], lab.brick_dir(lab.primary()).join(".brickraft/far"));
+    let file = host.mount("h3", "rep", "mnt").join("file");
+    write_durably(&file, &OLD).expect("write");
+    host.ok(&["volume", "snapshot", "create", "first", "rep", "no-timestamp"]);
+    fs::remove_file(file).expect("remove");
+    let retired = || text(&command(["find"]).arg(&far).args(["-path", "*/retired/*"]).output().expect("find").stdout).trim().to_owned();
+    let name = wait_for("the file's hidden name", Duration::from_secs(60), || Some(retired()).filter(|name| !name.is_empty()));
+    stop_and_start(&lab, || fs::remove_file(name).expect("remove"));
+    host.ok(&["--mode", "script", "volume", "snapshot", "restore", "first"]);
+    assert!(fs::read(host.mount("h3", "rep", "mnt").join("file")).expect("read") == OLD);
 }

@@ -193,6 +193,8 @@ fn a_chunk_is_read_from_its_other_copy_and_is_an_error_when_both_are_gone() {
     lab.whole_with(6);
     let read = fs::read(lab.hosts[0].mount("h1", "rep", "mnt").join("big"));
     assert_eq!(read.map(|data| data.len()).map_err(|e| e.raw_os_error()), Err(Some(5)));
+    let scrub = lab.hosts[0].output(&["volume", "scrub", "rep", "--wait"]);
+    assert!(text(&scrub.stderr).contains("no good copy"), "{scrub:?}");
     let check = lab.hosts[0].output(&["volume", "check", "rep", "--repair"]);
     assert!(!check.status.success() && text(&check.stdout).contains("1 missing chunk"), "{check:?}");
     let out = tempfile::tempdir().expect("a directory");
@@ -201,6 +203,9 @@ fn a_chunk_is_read_from_its_other_copy_and_is_an_error_when_both_are_gone() {
         !export.status.success() && sh(out.path(), "ls").trim().ends_with(".partial") && !out.path().join("big").exists(),
         "{export:?}"
     );
+    fs::remove_file(a.join("big")).expect("remove");
+    lab.hosts[0].ok(&["volume", "check", "rep", "--repair"]);
+    lab.hosts[0].ok(&["volume", "scrub", "rep", "--wait"]);
 }
 
 fn cut(path: &Path, size: u64) {

@@ -7,10 +7,14 @@ use crate::mistyped::did_you_mean;
 use crate::print::table;
 use crate::progress::{Reading, clock};
 use anyhow::{Result, anyhow, bail, ensure};
-use brickraft_fs::volume::rebalance::{Rebalance, RebalanceState};
+use brickraft_fs::volume::rebalance::{Rebalance, RebalanceState, UNREADABLE_FILE};
 use brickraft_management::protocol::{Ask, RebalanceReport};
 use serde_json::Value;
-use std::time::Duration;
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+/// `--wait` fails once damage has blocked a rebalance for this long, which includes a second attempt.
+const BLOCKED_MAX: Duration = Duration::from_secs(45);
 
 pub(super) fn run(c: &Context_, name: &str, words: &[String], wait: bool) -> Result<()> {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -54,7 +58,15 @@ pub(super) fn status(c: &Context_, name: &str, wait: bool) -> Result<()> {
     let ask = Ask::VolumeRebalanceStatus { name: name.to_owned() };
     let mut report: RebalanceReport = c.ask(&ask).map_err(|e| anyhow!("volume rebalance: {name}: failed: {e}"))?;
     if wait {
-        report = until_over(c, &format!("rebalance {name}"), (&ask, report), |report| unfinished(&report.rebalance))?;
+        let progress = Cell::new((0, Instant::now()));
+        let is_blocked = |r: &Rebalance| {
+            progress.update(|last| if last.0 == r.buckets && r.why.is_some() { last } else { (r.buckets, Instant::now()) });
+            r.why.as_deref() == Some(UNREADABLE_FILE) && progress.get().1.elapsed() > BLOCKED_MAX
+        };
+        let unfinished = |report: &RebalanceReport| unfinished(&report.rebalance).filter(|_| !is_blocked(&report.rebalance));
+        report = until_over(c, &format!("rebalance {name}"), (&ask, report), unfinished)?;
+        let is_running = report.rebalance.state == RebalanceState::Running;
+        ensure!(!is_running, "volume rebalance: {name}: blocked: {UNREADABLE_FILE}. It then continues by itself");
         let is_complete = report.rebalance.state == RebalanceState::Completed;
         ensure!(is_complete, "volume rebalance: {name}: stopped before completion; `start` resumes it");
     }

@@ -21,14 +21,16 @@ use brickraft_vocabulary::gate::Passage;
 use brickraft_vocabulary::stripe::Layout;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::Metadata;
+use std::fs::{Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Names that are told of what could not be copied; others are counted.
 const TOLD_MAX: usize = 100;
+/// The advice for a damaged object.
+const ELSEWHERE: &str = "export it from another brick of its group";
 
 /// How far it is, and at the end what came out.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -195,7 +197,7 @@ impl Export<'_> {
         while let Some(step) = self.steps.pop() {
             match step {
                 Step::Enter { from, to } => self.enter(from, to)?,
-                Step::Leave { from, meta, to } => self.check(&to, copy::dress(&from, &meta, &to))?,
+                Step::Leave { from, meta, to } => self.check(&to, copy_attributes(&from, &meta, &to))?,
             }
         }
         Ok(())
@@ -235,7 +237,11 @@ impl Export<'_> {
             self.check(&to, done)?;
             (self.told)(&self.done);
         }
-        Ok(())
+        let names = match PlainBrick::has_wrong_names(&from) {
+            Ok(true) => Err(io::Error::other(format!("the directory has lost or gained a name: {ELSEWHERE}"))),
+            checked => checked.map(drop),
+        };
+        self.check(&to, names)
     }
 
     fn entry(&mut self, mut from: PathBuf, to: &Path) -> io::Result<()> {
@@ -283,8 +289,7 @@ impl Export<'_> {
         if verdicts.contains(&Some(false)) {
             let damaged = to.with_file_name(format!("{gfid}.damaged"));
             std::fs::rename(to, &damaged)?;
-            let hint = "export it from another brick of its group";
-            return Err(io::Error::other(format!("it does not match its checksum: {hint}. This copy is in {}", damaged.display())));
+            return Err(io::Error::other(format!("it does not match its checksum: {ELSEWHERE}. This copy is in {}", damaged.display())));
         }
         if verdicts.contains(&None) {
             tracing::warn!("{}: it was written recently, and its checksums differ; compare it with another brick's copy", to.display());
@@ -296,6 +301,17 @@ impl Export<'_> {
         if meta.nlink() > 2 {
             self.links.insert(gfid, to.to_owned());
         }
-        copy::dress(&from, &meta, to)
+        copy_attributes(&from, &meta, to)
     }
+}
+
+/// A damaged mode or owner could let others in, so such an object is left to the exporting user alone.
+fn copy_attributes(from: &Path, meta: &Metadata, to: &Path) -> io::Result<()> {
+    if !PlainBrick::has_wrong_attributes(from)? {
+        return copy::dress(from, meta, to);
+    }
+    if meta.is_dir() {
+        std::fs::set_permissions(to, Permissions::from_mode(0o700))?;
+    }
+    Err(io::Error::other(format!("its attributes or link text do not match its seal, so it is exported without attributes: {ELSEWHERE}")))
 }

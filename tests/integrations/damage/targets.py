@@ -18,6 +18,7 @@ SHARED = "brick"
 NOT_REACHED = {
     *["tmp/redo", "redo.damaged", "trusted.brickraft.applied"],  # only 0.3.0 writes a redo log
     *["orphans/", "limbo/", "swept/", "lost/", "held/", "changes"],  # only during or after a recovery, or while a file is open
+    "trusted.brickraft.damaged",  # only where no copy is good
     *["trusted.brickraft.sum", "trusted.brickraft.patrol", "trusted.brickraft.positions", "trusted.brickraft.errors"],  # written in the background
     "overflow/",  # needs a far/ of 32 MiB
 }

@@ -332,7 +332,7 @@ pub(super) async fn copy_file(
     }
     // Without a journal's ranges, an equal mtime is the only sign that nothing was written while the target was away.
     let is_idle = ranges.contains(&(0, u64::MAX)) && target.is_some_and(|target| target.attr.mtime == source.attr.mtime);
-    let may_be_written = cx.loss != Loss::Ignore && !is_idle;
+    let may_be_written = cx.loss != Loss::Ignore && !is_idle && !cx.is_unchanged(gfid);
     let skipped = cx.copier(permit).copy_readable(&source, target, &ranges).await?;
     for &(start, end) in &skipped {
         let (blocks, mut hold) = (blocks_of(start, end - start), Some(hold_range(cx, gfid, start..end)));

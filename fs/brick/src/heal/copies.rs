@@ -4,10 +4,13 @@ use super::calls::{CHUNK_BYTES, HealCall, ObjectInfo};
 use super::cx::{Cx, lock};
 use super::healer::{Direction, HealItem, HealPlan};
 use super::judge::{Candidate, Integrity, Standing, Verdict};
+use super::leg::Span;
+use super::loss::hold_if_nameless;
 use super::proof::mark_unreadable;
 use super::seals::{self, inspect, inspect_fully};
 use super::task::{Task, Work};
 use super::wire::{self, Side, Wire};
+use super::work::Lister;
 use crate::checksums::calls::{BlockCall, Report};
 use crate::store::seals::{Evidence, Retention, Seal, SealCall};
 use brickraft_copy::content::{ContentSum, UNREADABLE};
@@ -194,6 +197,19 @@ impl CopyStep {
     /// Seals the other brick's copy as it is.
     pub fn accept(gfid: Gfid) -> Self {
         Self::new(Direction::Push, async move |cx: Cx| seal_as_it_is(&cx, cx.target, gfid, 0).await)
+    }
+
+    /// Holds this brick's files that have no name, in the bucket of a directory that has lost some.
+    pub fn hold_nameless(dir: Gfid) -> Self {
+        Self::new(Direction::Push, async move |cx: Cx| {
+            let mut objects = Lister::new(&cx, cx.source, dir.bucket(), Span::default());
+            while let Some(gfid) = objects.peek().await? {
+                if objects.take(gfid).flatten().is_some_and(|object| object.attr.nlink == 0) {
+                    hold_if_nameless(&cx, gfid).await?;
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Breaks the seal of the other brick's copy, so that it cannot be read.

@@ -43,6 +43,8 @@ pub(super) struct State {
     pub reviewed: BTreeMap<Gfid, bool>,
     /// The source's directories that have got names back.
     pub refilled: BTreeSet<Gfid>,
+    /// For those whose imbalance no set of names has explained: what is left of it.
+    pub unexplained: BTreeMap<Gfid, u64>,
     /// The source's directories whose names were copied although they contradict their seals.
     pub unbalanced: BTreeSet<Gfid>,
     /// Its files that are being copied although they are longer than recorded.

@@ -16,7 +16,7 @@ use super::proof::{mark_both_unreadable, mark_unreadable};
 use super::seals;
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
-use crate::store::seals::Retention;
+use crate::store::seals::{Retention, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, NAME_BYTES_MAX};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -138,6 +138,7 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     lock(&cx.restored).insert(gfid);
     cx.touch(parent);
     cx.state().refilled.insert(parent);
+    cx.state().unexplained.entry(parent).and_modify(|rest| *rest ^= name_hash(&name, gfid));
     cx.state().missed_by_seal.remove(&(dir, found.clone()));
     if found.is_dir {
         names_below(cx, gfid).await?;
@@ -175,12 +176,19 @@ pub(super) fn note_nameless(cx: &Cx, gfid: Gfid) {
 /// name, so it is held, and thereby reported.
 pub(super) async fn hold_nameless(cx: &Cx) -> Result<(), Errno> {
     let nameless = std::mem::take(&mut cx.state().nameless);
-    for gfid in nameless.into_iter().filter(|_| !lock(&cx.restored).is_empty()) {
-        let is_lost = !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named: false }).await?)?.is_empty();
-        if is_lost && cx.stat(cx.source, gfid).await?.is_some_and(|file| file.attr.kind == FileKind::File) {
-            // Without room it stays in the index.
-            let _ = seals::save(cx, cx.source, gfid, &format!("<gfid:{gfid}> (its name is lost)"), Retention::Permanent, 0..u64::MAX).await;
-        }
+    let has_lost_names = !lock(&cx.restored).is_empty() || !cx.state().unexplained.is_empty();
+    for gfid in nameless.into_iter().filter(|_| has_lost_names) {
+        hold_if_nameless(cx, gfid).await?;
+    }
+    Ok(())
+}
+
+/// Holds a file of the source that has lost its last name.
+pub(super) async fn hold_if_nameless(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
+    let is_lost = !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named: false }).await?)?.is_empty();
+    if is_lost && cx.stat(cx.source, gfid).await?.is_some_and(|file| file.attr.kind == FileKind::File) {
+        // Without room it stays in the index.
+        let _ = seals::save(cx, cx.source, gfid, &format!("<gfid:{gfid}> (its name is lost)"), Retention::Permanent, 0..u64::MAX).await;
     }
     Ok(())
 }

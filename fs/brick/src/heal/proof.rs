@@ -37,8 +37,9 @@ async fn has_lost_write(cx: &Cx, ours: &Evidence, theirs: &Evidence) -> Result<b
 /// Repairs the source's attributes if the target has the recorded ones, or a later version that the source has lost.
 pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Evidence, target: Option<&ObjectInfo>) -> Result<Proof, Errno> {
     let gfid = source.attr.gfid;
-    let size = |o: &ObjectInfo| (o.attr.kind == FileKind::File).then_some(o.attr.size);
-    let key = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum, size(o));
+    // The inode of a small file also has its checksums, so an overwrite can be lost with it.
+    let content = |o: &ObjectInfo| (o.attr.kind == FileKind::File).then_some((o.attr.size, o.attr.mtime));
+    let key = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum, content(o));
     let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
     let unmet = ours.recorded().digests.filter(|_| ours.is_broken());
     unmet.inspect(|_| cx.note_damaged(gfid));
@@ -49,7 +50,7 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
     };
     let theirs = inspect(cx, cx.target, gfid, false).await?;
     let (path, version) = (format!("<gfid:{gfid}>"), theirs.recorded().version);
-    let differs = ours.digests != theirs.digests || size(source) != size(target);
+    let differs = ours.digests != theirs.digests || content(source) != content(target);
     let has_lost_write = differs && unmet.is_none() && has_lost_write(cx, &ours, &theirs).await?;
     if has_lost_write && source.attr.kind == FileKind::Dir {
         // Its names may be older too, which only its version shows.
@@ -158,10 +159,11 @@ pub(super) async fn hold_if_newer(cx: &Cx, source: &Attr, target: &Attr, ranges:
 }
 
 /// Holds the target's file if it is longer than the source's, which may have lost a write before its last change.
-/// A truncation would be among the journals' `ranges`.
+/// A truncation would be among the journals' `ranges`, unless it is later than those.
 pub(super) async fn hold_if_cut(cx: &Cx, (source, found): (&Attr, &Evidence), target: &Attr, ranges: &[(u64, u64)]) -> Result<(), Errno> {
     let is_cut = target.kind == FileKind::File && source.size < target.size && ranges.iter().all(|(_, end)| *end < target.size);
-    if is_cut && found.recorded().is_unconfirmed && cx.absence.changed.as_ref().is_some_and(|changed| changed.contains(&source.gfid)) {
+    let may_have_lost = found.recorded().is_unconfirmed && found.recorded().version <= cx.absence.last_seq;
+    if is_cut && may_have_lost && cx.absence.changed.as_ref().is_some_and(|changed| changed.contains(&source.gfid)) {
         hold_range(cx, target.gfid, 0..target.size).await?;
     }
     Ok(())
@@ -232,6 +234,7 @@ async fn explain_imbalance(cx: &Cx, dir: Gfid, found: &Evidence, missing: &[&Nam
     let hashes: Vec<_> = missing.iter().chain(added).map(|entry| name_hash(&entry.name, entry.gfid)).collect();
     let sum = found.imbalance().unwrap_or_default();
     let Some(wrong) = subset_with_sum(&hashes[..missing.len()], sum).or_else(|| subset_with_sum(&hashes, sum)) else {
+        cx.state().unexplained.entry(dir).or_insert(sum);
         // A name of a file that has others would go without a trace.
         for &entry in missing.iter().filter(|entry| !entry.is_dir && added.iter().all(|new| new.gfid != entry.gfid)) {
             if cx.stat(cx.source, entry.gfid).await?.is_some() {

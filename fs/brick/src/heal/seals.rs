@@ -108,11 +108,12 @@ pub(super) async fn take_version(cx: &Cx, side: Side, gfid: Gfid, source: &Evide
     Ok(())
 }
 
-/// Seals the names of a directory that a heal has made right.
-pub(super) async fn renew_names(cx: &Cx, side: Side, dir: Gfid) -> Result<(), Errno> {
+/// Seals the names of a directory that a heal has made right, except for names whose sum is `still_wrong`.
+pub(super) async fn renew_names(cx: &Cx, side: Side, dir: Gfid, still_wrong: u64) -> Result<(), Errno> {
     let found = inspect_fully(cx, side, dir, true).await?;
-    if let Some(seal) = found.seal.filter(|seal| found.names.is_some() && seal.names != found.names) {
-        replace(cx, side, dir, &found, Seal { names: found.names, ..seal }).await?;
+    let names = found.names.map(|sum| sum ^ still_wrong);
+    if let Some(seal) = found.seal.filter(|seal| names.is_some() && seal.names != names) {
+        replace(cx, side, dir, &found, Seal { names, ..seal }).await?;
     }
     Ok(())
 }

@@ -28,6 +28,8 @@ pub enum Pass {
     Scrub,
     /// No position, but the number of bad blocks that all passes and reads have found.
     ErrorCount,
+    /// No position, but some objects of which no good copy was found.
+    Damage,
 }
 
 /// The primitives. Errors are `ENOENT` where the object or the parent is not there, `EIO` where the disk fails.

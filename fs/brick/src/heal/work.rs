@@ -59,7 +59,9 @@ pub(super) async fn run(mut cx: Cx, leg: Option<Leg>) -> Result<(), Errno> {
     settle(cx).await?;
     let refilled = std::mem::take(&mut cx.state().refilled);
     for dir in refilled {
-        cx.set_aside(dir, seals::renew_names(cx, cx.source, dir).await)?;
+        let rest = cx.state().unexplained.remove(&dir).unwrap_or(0);
+        cx.set_aside(dir, seals::renew_names(cx, cx.source, dir, rest).await)?;
+        cx.state().unbalanced.extend((rest != 0).then_some(dir));
     }
     let unbalanced = std::mem::take(&mut cx.state().unbalanced);
     for dir in unbalanced {
@@ -418,7 +420,7 @@ async fn heal_dir(cx: &Cx, gfid: Gfid, target: Option<&ObjectInfo>, item: &HealI
     if item.names || target.is_none() {
         heal_entries(cx, gfid, item.merge && target.is_some()).await?;
         if target.is_some() && !cx.is_repair && cx.state().touched.contains(&gfid) {
-            seals::renew_names(cx, cx.target, gfid).await?;
+            seals::renew_names(cx, cx.target, gfid, 0).await?;
         }
         let is_copied = cx.loss != Loss::Ignore && !cx.is_current_at_target(gfid) && cx.state().touched.contains(&gfid);
         if is_copied && seals::inspect_fully(cx, cx.source, gfid, true).await?.has_wrong_names() {

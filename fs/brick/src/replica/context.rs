@@ -7,13 +7,14 @@ use super::protocol::tasks::{DataTask, Tasks, Waiter};
 use super::recovery::{journal::Journal, orphans::OrphanLists};
 use super::{BrickId, ClientRequest, Disk, GroupConfig, Identity, PeerMsg, ReplicaError, ReplicaOutput, ReplicaTiming, Role};
 use crate::checksums::Checksums;
-use crate::store::seals::Stamp;
+use crate::store::seals::{NameCheck, Stamp};
 use crate::store::{Access, BrickMeta, DataOp, Limits, OpCtx};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::ProjectConfig;
+use brickraft_vocabulary::snapshot::layout::past_dir;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -271,6 +272,19 @@ impl<S: Disk + ?Sized> Context<S> {
     /// See [`crate::store::seals::SealStore::is_broken`].
     pub fn has_broken_seal(&mut self, gfid: Gfid, is_thorough: bool) -> bool {
         self.store.seals().is_some_and(|seals| seals.is_broken(gfid, is_thorough))
+    }
+
+    /// Whether an object has lost its last name, and no snapshot can have it.
+    pub fn is_discarded(&mut self, gfid: Gfid) -> bool {
+        match self.attr(gfid) {
+            Ok(attr) => attr.nlink == 0 && self.attr(past_dir(gfid.bucket())).is_err(),
+            Err(e) => e == Errno::ENOENT,
+        }
+    }
+
+    /// See [`crate::store::seals::SealStore::check_names`].
+    pub fn has_wrong_names(&mut self, dir: Gfid) -> bool {
+        self.store.seals().is_some_and(|seals| seals.check_names(dir) == NameCheck::Wrong)
     }
 
     /// See [`crate::store::seals::SealStore::take_broken`].

@@ -77,7 +77,21 @@ impl Job {
     /// Asks this brick's disk alone; `None` for `ENOENT`.
     pub async fn look(&self, query: Fop) -> Res<Option<Reply>> {
         self.server.prefetch(&query).await;
+        if let Fop::GetAttr { gfid } | Fop::ReadDir { gfid, .. } | Fop::Lookup { parent: gfid, .. } = query {
+            self.compare(gfid).await?;
+        }
         except(Errno::ENOENT, self.view(|view| view.query(&query)))
+    }
+
+    /// Has the core compare an object with a second brick before its first use, since this disk may have lost a write of its inode.
+    async fn compare(&self, gfid: Gfid) -> Res {
+        if self.view(|view| Ok(view.is_uncompared(gfid)))? {
+            // Errors about the object are left to the query that follows.
+            if let Err(ReplicaError::Busy) = Box::pin(self.call(Fop::GetAttr { gfid })).await {
+                return Err(ReplicaError::Busy);
+            }
+        }
+        Ok(())
     }
 
     /// The object with this name. See [`Self::confirms_missing`].
@@ -155,6 +169,7 @@ impl Job {
 
     pub async fn read_record(&self, parent: Gfid, name: &Bytes) -> Res<Option<Vec<u8>>> {
         self.server.prefetch(&Fop::Lookup { parent, name: name.clone() }).await;
+        self.compare(parent).await?;
         // A page of names asks each snapshot about each of them, and other requests must not wait for all that.
         let lookups = &self.server.snapshots.lookups;
         if lookups.replace(lookups.get().wrapping_add(1)) == u8::MAX {

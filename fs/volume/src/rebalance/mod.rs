@@ -77,6 +77,11 @@ const POLL: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 200 });
 /// The pause between attempts at buckets that are in use doubles up to so many polls.
 const BUSY_POLLS_MAX: u32 = 16;
 
+/// [`Rebalance::why`] while damage blocks it.
+#[doc(hidden)]
+pub const UNREADABLE_FILE: &str =
+    "damaged files or directories cannot be moved; `brickraft status` names them: restore, confirm or remove them";
+
 /// Why a mover stops before its end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {

@@ -10,9 +10,10 @@ use crate::node::context::{Context, Progress, Worker, is_rebalancing};
 use crate::records::VolumeStatus;
 use anyhow::Result;
 use brickraft_driver::thread;
+use brickraft_vocabulary::fop::Errno;
 use brickraft_volume::maintenance::REST_MAX;
 use brickraft_volume::network::Network;
-use brickraft_volume::rebalance::{Ledger, Trouble, rebalance, run_lane};
+use brickraft_volume::rebalance::{Ledger, Trouble, UNREADABLE_FILE, rebalance, run_lane};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -62,7 +63,8 @@ fn move_data(network: Box<dyn Network>, assignment: &Assignment<()>, lane: Lane)
     let Some(why) = result.err().filter(|e| !matches!(e, Trouble::Over)) else { return };
     tracing::warn!(volume, %why, "data migration failed; will retry");
     let recorded = assignment.change(&mut |volume| {
-        volume.rebalance.iter_mut().for_each(|rebalance| rebalance.why = Some(why.to_string()));
+        let why = if why == Trouble::Refused(Errno::EIO) { UNREADABLE_FILE.to_owned() } else { why.to_string() };
+        volume.rebalance.iter_mut().for_each(|rebalance| rebalance.why = Some(why.clone()));
         Ok(())
     });
     let pause = if recorded.is_ok() && matches!(why, Trouble::Refused(_)) { REFUSAL_PAUSE } else { Rebalancer::INTERVAL };

@@ -192,7 +192,8 @@ impl Joins {
         if partial {
             let is_restart = cx.in_sync_at_start.contains(&from);
             let changed = self.missed.get(&from).filter(|missed| is_restart || missed.is_complete()).and_then(Missed::listed);
-            join.begin_partial(cx, &mut pipeline.heals, changes, Absence { is_restart, changed });
+            let absence = Absence { is_restart, changed, last_seq: pipeline.last_seq() };
+            join.begin_partial(cx, &mut pipeline.heals, changes, absence);
         } else {
             // A full disk needs the removals before the cursor first, so a failed heal starts over.
             let point = point.filter(|point| point.is_valid(cx, from) && !self.unhealed.contains_key(&from));

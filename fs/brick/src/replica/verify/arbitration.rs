@@ -191,6 +191,9 @@ impl Arbitration {
             return Some(Outcome::Unreadable);
         }
         if is_complete && self.is_acknowledged && self.all_have_the_same(Observation::value) && !own.has_errors {
+            if own.evidence.has_wrong_names() {
+                self.actions.push_back(Action { peer: cx.brick, step: CopyStep::hold_nameless(gfid), changes: None });
+            }
             self.actions.extend(self.bricks.iter().map(|&peer| Action { peer, step: CopyStep::accept(gfid), changes: None }));
             return Some(Outcome::Settled);
         }

@@ -162,11 +162,7 @@ impl Integrity {
         }
         let mut damaged = cx.checksums.suspects.damaged_files();
         damaged.retain(|gfid| !cx.checksums.forget_if_deleted(&mut cx.store, *gfid));
-        self.unlinked = damaged
-            .iter()
-            .copied()
-            .filter(|gfid| !cx.sessions.is_open(*gfid) && cx.attr(*gfid).is_ok_and(|attr| attr.nlink == 0))
-            .collect();
+        self.unlinked = damaged.iter().copied().filter(|gfid| !cx.sessions.is_open(*gfid) && cx.is_discarded(*gfid)).collect();
         damaged.retain(|gfid| !self.unlinked.contains(gfid));
         damaged.retain(|gfid| cx.role == Role::Primary && (cx.group.in_sync.len() == 1 || cx.checksums.suspects.is_lost(*gfid)));
         self.lost_count = damaged.len();

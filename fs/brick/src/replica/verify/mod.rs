@@ -6,6 +6,7 @@ pub mod blocks;
 pub mod confirm;
 pub mod first_use;
 pub mod integrity;
+pub mod known_damage;
 pub mod regions;
 pub mod repair;
 pub mod scrub;

@@ -7,7 +7,8 @@ use crate::store::NO_GOOD_COPY;
 use crate::store::no_good_copy::{IN_SYNC, OF_METADATA, ON_FULL_DISK};
 use crate::touches::named_objects;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply, SetAttr};
+use brickraft_vocabulary::fop::{Fop, FopResult, Gfid, Reply, SetAttr};
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::pointer::parse_far_name;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -68,7 +69,7 @@ impl Undecided {
     /// Forgets the reported objects that were deleted, and reports another one.
     pub fn refresh(&mut self, cx: &mut Cx) {
         self.intact.retain(|_, since| cx.now.since(*since) < INTACT_FOR);
-        for gfid in self.named.keys().filter(|gfid| cx.attr(**gfid).map_or_else(|e| e == Errno::ENOENT, |attr| attr.nlink == 0)) {
+        for gfid in self.named.keys().filter(|gfid| cx.is_discarded(**gfid)) {
             self.objects.remove(gfid);
         }
         self.named.retain(|gfid, _| self.objects.contains_key(gfid));
@@ -95,6 +96,10 @@ impl Undecided {
         self.acknowledged.contains(&gfid)
     }
 
+    pub fn gfids(&self) -> impl Iterator<Item = Gfid> {
+        self.objects.keys().copied()
+    }
+
     pub fn contains(&self, gfid: Gfid) -> bool {
         self.objects.contains_key(&gfid)
     }
@@ -118,6 +123,8 @@ impl Undecided {
             _ if self.objects.is_empty() => false,
             Fop::Release { .. } | Fop::Fsync { .. } => false,
             _ if named_objects(fop).any(|gfid| self.awaits_copy(gfid)) => true,
+            // The mover's copy would get a valid seal.
+            Fop::Inspect { gfid, query: Inspection::Stat } if self.objects.get(&gfid) == Some(&Outcome::Unverified) => true,
             Fop::Open { gfid, .. }
             | Fop::Read { gfid, .. }
             | Fop::ReadLink { gfid }
@@ -127,6 +134,7 @@ impl Undecided {
                 self.objects.get(&gfid),
                 Some(Outcome::Unreadable | Outcome::AwaitsNames | Outcome::LacksRoom { is_readable: false })
             ),
+            Fop::GetXattr { gfid, .. } | Fop::ListXattr { gfid } => self.objects.get(&gfid) == Some(&Outcome::Unreadable),
             Fop::ReadDir { gfid, .. } => self.awaits_names(gfid),
             _ => false,
         }

@@ -242,5 +242,6 @@ const fn cursor_xattr(pass: Pass) -> &'static [u8] {
         Pass::Patrol => b"trusted.brickraft.patrol",
         Pass::Scrub => b"trusted.brickraft.scrub",
         Pass::ErrorCount => b"trusted.brickraft.errors",
+        Pass::Damage => b"trusted.brickraft.damaged",
     }
 }

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const TEMPORARY: &str = "held/temporary";
-const PERMANENT: &str = "held/permanent";
+pub(super) const PERMANENT: &str = "held/permanent";
 const XATTR_PATH: &[u8] = b"trusted.brickraft.path";
 const XATTR_HELD_DEFAULT: &[u8] = b"trusted.posix_acl_default";
 /// The limits of the temporary objects: their age, their number, and their share of the disk.

@@ -2,6 +2,7 @@
 
 use super::durability::bitmap::{self, Bitmap};
 use super::durability::{Durability, history, page_cache};
+use super::held::PERMANENT;
 use super::namespace::far::{FAR_BYTES_MAX, Far, OVERFLOW};
 use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
 use super::sums::GENERATIONS_FILE;
@@ -164,20 +165,20 @@ impl DirStore {
     }
 
     /// Turns the brick into a plain directory. Files that have their only name inside `.brickraft` move to `lost+found`: those that were
-    /// set aside, and those whose name is in another group.
+    /// set aside or are held for good, and those whose name is in another group.
     ///
     /// # Errors
     /// The disk's. The directory is still a brick if those files could not be moved.
     pub fn release(self) -> io::Result<()> {
         let private = self.path().join(private_name());
-        for name in ["lost", "far", OVERFLOW, "limbo"] {
+        for name in ["lost", "far", OVERFLOW, "limbo", PERMANENT] {
             if has_content(&private, name)? {
                 // A user of the volume may have made that name a symbolic link.
                 let is_usable = sys::stat_opt(self.index.root(), LOST_AND_FOUND.as_bytes())
                     .is_ok_and(|found| found.is_none_or(|stat| sys::is_dir(&stat)));
                 let parent = if is_usable { self.path().join(LOST_AND_FOUND) } else { self.path().to_owned() };
                 std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&parent)?;
-                let to = parent.join(format!("brick-{:016x}-{name}", self.meta.brick));
+                let to = parent.join(format!("brick-{:016x}-{}", self.meta.brick, if name == PERMANENT { "held" } else { name }));
                 std::fs::rename(private.join(name), &to)?;
                 tracing::warn!(to = %to.display(), "kept files that have no other name in the brick's directory");
             }
@@ -191,7 +192,7 @@ fn has_content(private: &Path, name: &str) -> io::Result<bool> {
     // The symbolic links in `far` and its shards are mostly our own records.
     let is_content = |entry: io::Result<std::fs::DirEntry>| !entry.and_then(|entry| entry.file_type()).is_ok_and(|kind| kind.is_symlink());
     Ok(match (name, std::fs::read_dir(private.join(name))) {
-        (OVERFLOW, Err(e)) if e.kind() == io::ErrorKind::NotFound => false,
+        (OVERFLOW | PERMANENT, Err(e)) if e.kind() == io::ErrorKind::NotFound => false,
         (OVERFLOW, shards) => {
             shards?.any(|shard| shard.and_then(|shard| shard.path().read_dir()).map_or(true, |mut all| all.any(is_content)))
         }

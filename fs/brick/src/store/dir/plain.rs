@@ -83,6 +83,22 @@ impl PlainBrick {
         Ok(if verdict == Some(false) || crate::heal::scrub::is_damaged(file)? { Some(false) } else { verdict })
     }
 
+    /// Whether the mode, owner, link text or extended attributes of a brick's object contradict its seal.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn has_wrong_attributes(path: &Path) -> std::io::Result<bool> {
+        super::seal::plain::has_wrong_attributes(path).map_err(|e| std::io::Error::from_raw_os_error(e.0))
+    }
+
+    /// Whether the names in a brick's directory contradict its seal.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn has_wrong_names(dir: &Path) -> std::io::Result<bool> {
+        super::seal::plain::has_wrong_names(dir).map_err(|e| std::io::Error::from_raw_os_error(e.0))
+    }
+
     /// Whether it has open regions, in which [`Self::verify`] cannot prove damage.
     ///
     /// # Errors

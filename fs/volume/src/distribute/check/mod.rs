@@ -16,7 +16,8 @@ use super::stream::stream;
 use crate::check::{Findings, GroupCheck, Stage};
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply, if_any};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply, SetAttr, if_any};
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::intent::{Intent, Part, UNCACHED};
 use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::pointer::{bucket_of_name, parse_far_name, parse_passing_name};
@@ -60,7 +61,7 @@ impl<V: Translator> Distribute<V> {
             Stage::Objects => {
                 checker.scan_objects(caller, &mut walker).map(|()| if walker.is_done() { Stage::Links } else { Stage::Objects })?
             }
-            Stage::Links => checker.scan_links(caller).map(|()| Stage::Done)?,
+            Stage::Links => checker.scan_links(caller).and_then(|()| checker.confirm_links(caller)).map(|()| Stage::Done)?,
             Stage::Done => Stage::Done,
         };
         walker.elapsed += brickraft_driver::since(began);
@@ -83,6 +84,16 @@ struct Checker<'a, V> {
 impl<V: Translator> Checker<'_, V> {
     fn go_on(&self) -> Result<(), Errno> {
         (self.go_on)().then_some(()).ok_or(Errno::EINTR)
+    }
+
+    /// A `FAR` that has lost a name on all copies is reported until it is confirmed, which no user can do through a mount.
+    /// The check has now reported or repaired what that name belonged to.
+    fn confirm_links(&self, caller: &Caller) -> Result<(), Errno> {
+        let (group, gfid) = (self.router.group(self.group)?, Gfid::FAR);
+        if self.repair && group.call_as(caller, &Fop::Inspect { gfid, query: Inspection::Stat }, &[]).err() == Some(Errno::EIO) {
+            group.call_as(caller, &Fop::SetAttr { gfid, set: SetAttr { mode: Some(0o700), ..SetAttr::default() } }, &[])?;
+        }
+        Ok(())
     }
 
     /// The second look.

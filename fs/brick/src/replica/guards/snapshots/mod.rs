@@ -135,10 +135,12 @@ impl Snapshots {
         if is_exempt || self.markers(cx).is_ok_and(Markers::is_empty) {
             return false;
         }
-        touches(&r.fop).filter(|(_, touch)| !matches!(touch, Touch::Names | Touch::Make)).any(|(gfid, _)| {
+        touches(&r.fop).filter(|(_, touch)| *touch != Touch::Names).any(|(gfid, touch)| {
+            let gives_name = touch == Touch::Make || matches!(r.fop, Fop::Link { .. });
             !self.index.cuts(cx, gfid.bucket()).is_ok_and(<[_]>::is_empty)
                 && !cx.has_left(gfid)
-                && cx.store.query(&layout::find_retired(gfid)).is_ok()
+                && ((touch != Touch::Make && cx.store.query(&layout::find_retired(gfid)).is_ok())
+                    || (gives_name && has_lost_hidden_name(cx, gfid)))
         })
     }
 
@@ -148,8 +150,14 @@ impl Snapshots {
             return false;
         }
         let Ok(cuts) = self.index.cuts(cx, gfid.bucket()) else { return true };
-        cuts.iter().rev().any(|&cut| cx.store.query(&Version { gfid, cut }.find()) != Err(Errno::ENOENT))
+        let may_have = |version: Version| cx.store.query(&version.find()) != Err(Errno::ENOENT) || cx.has_wrong_names(version.dir());
+        cuts.iter().rev().map(|&cut| Version { gfid, cut }).any(may_have) || cx.has_wrong_names(layout::past_dir(gfid.bucket()))
     }
+}
+
+/// Whether a file is retired by its label, and has a hidden name only on other bricks. A new name would leave it both retired and in use.
+fn has_lost_hidden_name(cx: &mut Cx, gfid: Gfid) -> bool {
+    cx.group.members.len() > 1 && cx.attr(gfid).is_ok_and(|attr| attr.nlink == 0) && read_label(cx, gfid).is_ok_and(|it| it.is_retired)
 }
 
 /// Gives an orphan its hidden name, and moves its charge from the project to the project's snapshots.

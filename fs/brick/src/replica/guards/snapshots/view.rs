@@ -44,6 +44,12 @@ impl SnapshotView<'_> {
         self.cx.group.in_sync.len() > 1 && !self.primary.confirmer.hints.never_existed(lookup)
     }
 
+    /// Whether a `GetAttr` through the core would first compare the object with a second brick.
+    pub fn is_uncompared(&mut self, gfid: Gfid) -> bool {
+        let is_possible = self.cx.group.in_sync.len() > 1 && self.primary.repairs.undecided.is_worth_repairing(gfid);
+        is_possible && self.cx.store.seals().is_some_and(|seals| !seals.is_confirmed(gfid) && seals.fingerprint(gfid, &[]).is_some())
+    }
+
     /// Whether a lookup's directory has a seal, but too many names for it to confirm a failed lookup.
     pub fn is_too_large_to_verify(&mut self, lookup: &Fop) -> bool {
         let (Fop::Lookup { parent, .. }, Some(seals)) = (lookup, self.cx.store.seals()) else { return false };
@@ -52,7 +58,7 @@ impl SnapshotView<'_> {
 
     /// Whether a bucket's directories of versions, or their parent, have lost a name on all copies in sync. What is missing would look unchanged.
     pub fn has_lost_versions(&mut self, bucket: Bucket) -> Result<bool, Errno> {
-        if self.cx.awaits_second_copy() && self.cx.store.seals().is_some_and(|seals| seals.check_names(Gfid::FAR) == NameCheck::Wrong) {
+        if self.cx.awaits_second_copy() && self.cx.has_wrong_names(Gfid::FAR) {
             return Ok(true);
         }
         let (cuts, undecided) = (self.primary.guards.snapshots.index.cuts(self.cx, bucket)?, &self.primary.repairs.undecided);

@@ -15,6 +15,7 @@ use crate::replica::recovery::restart::RestartWait;
 use crate::replica::recovery::{checkpoint::Checkpoints, heal_session::HealReply, lineage::Lineage, takeover::TakeOver};
 use crate::replica::verify::blocks::{BlockRepairs, SUSPECTS_ID};
 use crate::replica::verify::confirm::{Confirmer, Resume};
+use crate::replica::verify::known_damage::KnownDamage;
 use crate::replica::verify::repair::{RepairStep, Repairs};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{AdminRequest, BrickId, ClientRequest, Cx, GroupConfig, HealInfo, LocalCopy, PeerMsg, RepOp, changes};
@@ -36,6 +37,7 @@ pub struct Primary {
     pub confirmer: Confirmer,
     pub repairs: Repairs,
     blocks: BlockRepairs,
+    known_damage: KnownDamage,
     /// Clients wait until it has ended.
     takeover: Option<TakeOver>,
     restart: RestartWait,
@@ -84,6 +86,7 @@ impl Primary {
         self.repairs.on_new_epoch();
         self.blocks.on_new_epoch();
         self.scrubs.on_new_epoch();
+        self.known_damage = KnownDamage::default();
         self.pipeline.on_new_epoch(cx);
         let others = cx.others();
         for seq in self.pipeline.ops().map(|op| op.seq).collect::<Vec<_>>() {
@@ -208,6 +211,7 @@ impl Primary {
         self.repairs.undecided.refresh(cx);
         if self.is_serving() {
             self.repair_markers(cx);
+            self.known_damage.tick(cx, &mut self.scrubs, &self.repairs);
         }
         self.blocks.tick(cx, &self.pipeline.heals);
         self.confirmer.resend(cx);

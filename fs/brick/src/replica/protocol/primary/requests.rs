@@ -155,7 +155,10 @@ impl Primary {
             cx.order.done(ticket);
             return if retry == Retry::MayRepeat { self.answer_unapplied(cx, &r, Err(Errno::EIO)) } else { self.pipeline.busy(cx, &r) };
         }
-        self.repairs.undecided.note_change(&r.fop);
+        // A name that `FAR` has lost may be that of a bucket's versions.
+        if !(matches!(r.fop, Fop::SetAttr { gfid: Gfid::FAR, .. }) && self.guards.snapshots.is_active(cx)) {
+            self.repairs.undecided.note_change(&r.fop);
+        }
         let admission = self.guards.admit(cx, &mut self.pipeline, &mut r, &behind);
         self.launch_prepared(cx, local);
         match admission.map(|()| access::check_change(cx, &r)) {

@@ -5,9 +5,10 @@ use crate::replica::guards::snapshots::names_hidden;
 use crate::replica::paths::Names;
 use crate::replica::verify::{access, confirm::Purpose, first_use::FirstUse};
 use crate::replica::{ClientRequest, Cx, ReplicaError};
-use crate::store::seals::{NameCheck, SealCall};
+use crate::store::seals::SealCall;
 use crate::touches::named_objects;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid};
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::snapshot::record;
@@ -22,8 +23,8 @@ pub(super) fn broken_objects(cx: &mut Cx, fop: &Fop, behind: &[Attr]) -> Vec<Gfi
     let mut broken: Vec<_> =
         objects.chain(dirs).filter(|&(gfid, is_thorough)| cx.has_broken_seal(gfid, is_thorough)).map(|(gfid, _)| gfid).collect();
     // Readers of snapshots open the directories of versions, where a lost name would look like an unchanged object.
-    if let (Fop::Open { gfid, .. }, Some(seals)) = (fop, cx.store.seals()) {
-        broken.extend((seals.check_names(*gfid) == NameCheck::Wrong).then_some(*gfid));
+    if let Fop::Open { gfid, .. } | Fop::Inspect { gfid, query: Inspection::Stat } = *fop {
+        broken.extend(cx.has_wrong_names(gfid).then_some(gfid));
     }
     broken
 }
@@ -35,14 +36,14 @@ pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop, checks_names: bool) -> Vec<
     let (Fop::Lookup { parent: dir, .. } | Fop::ReadDir { gfid: dir, .. }) = *fop else { return Vec::new() };
     let count = broken.len();
     broken.retain(|gfid| *gfid == dir || cx.has_broken_seal(*gfid, false));
-    let has_wrong_names = checks_names && cx.store.seals().is_some_and(|seals| seals.check_names(dir) == NameCheck::Wrong);
+    let has_wrong_names = checks_names && cx.has_wrong_names(dir);
     broken.extend((broken.len() < count || has_wrong_names).then_some(dir));
     broken
 }
 
 /// Whether a name that a change has not found may come back with another brick.
 pub(super) fn may_have_lost_name(cx: &mut Cx, fop: &Fop) -> bool {
-    cx.awaits_second_copy() && cx.store.seals().is_some_and(|seals| fop.names().any(|(dir, _)| seals.check_names(dir) == NameCheck::Wrong))
+    cx.awaits_second_copy() && fop.names().any(|(dir, _)| cx.has_wrong_names(dir))
 }
 
 /// A mount's query has not found its object, and no second brick can confirm that. Returns whether the object had only lost its gfid or
@@ -70,6 +71,10 @@ impl Primary {
         let needs_check = names_hidden(fop) || (checks_absence && matches!(result, Err(Errno::ENOENT)));
         let checks_names = matches!(fop, Fop::Lookup { .. }) && needs_check && !self.confirmer.hints.never_existed(fop);
         let mut broken = [broken_entries(cx, fop, checks_names), broken_objects(cx, fop, &[])].concat();
+        if let (&Fop::ReadLink { gfid }, Err(Errno::ENOENT)) = (fop, &result) {
+            // A lookup has just found it, so the index has lost it.
+            broken.push(gfid);
+        }
         broken.retain(|gfid| self.repairs.undecided.is_worth_repairing(*gfid));
         if !broken.is_empty() && self.repairs.has_room() {
             self.repairs.queue_suspects(cx, &broken, false, None);

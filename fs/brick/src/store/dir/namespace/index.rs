@@ -439,7 +439,8 @@ impl Index {
     pub fn find(&mut self, gfid: Gfid) -> Res<(Obj, Stat)> {
         if self.cached_dir(gfid).is_none() {
             match self.leaf(gfid) {
-                Err(Errno::ENOENT) => {}
+                // Its descriptor would hide that from the comparison with another brick.
+                Err(Errno::ENOENT) => self.files.remove(gfid),
                 other => return other.map(|(path, stat)| (Obj::Leaf(path), stat)),
             }
         }

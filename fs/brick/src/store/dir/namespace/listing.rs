@@ -6,6 +6,7 @@
 use super::far;
 use super::index::{leaf_path, open_bucket, parse_name, part_path, place_path};
 use super::sorted::Sorted;
+use crate::store::dir::seal::record::Record;
 use crate::store::dir::sys::{self, Res};
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create, openat};
@@ -85,8 +86,11 @@ fn is_indexed(private: &File, gfid: Gfid) -> Res<bool> {
     let may_exist = |path: Vec<u8>| !matches!(sys::stat_opt(private, &path), Ok(None));
     Ok(match gfid {
         Gfid::ROOT => true,
-        // Only if it has names: a volume of one group need not know it.
-        Gfid::FAR => far::entries(gfid, &sys::open_dir(private, b"far")?.into(), 0, 0).next().transpose()?.is_some(),
+        // Only if it has names, or should have some: a volume of one group need not know it.
+        Gfid::FAR => {
+            far::entries(gfid, &sys::open_dir(private, b"far")?.into(), 0, 0).next().transpose()?.is_some()
+                || Record::read(sys::At::Path(private, b"far"))?.and_then(|record| record.seal?.names).is_some_and(|sum| sum != 0)
+        }
         _ => may_exist(leaf_path(gfid)) || may_exist(place_path(gfid)),
     })
 }

@@ -150,6 +150,8 @@ pub fn link(index: &mut Index, durability: &mut Durability, parent: Gfid, name: 
     }
     index.sealer.change_names(&dir, entry_hash(name, gfid), || sys::link(index.private(), &leaf_path(gfid), &dir, name))?;
     index.held.forget(gfid);
+    // A cached descriptor may be that of another inode which had this name.
+    index.forget(gfid);
     index.findings.forget_check(parent);
     durability.syncs.new_names().add(gfid, parent, name);
     Ok(())

@@ -3,6 +3,7 @@
 pub mod digests;
 pub mod findings;
 mod known_names;
+pub mod plain;
 mod positions;
 pub mod record;
 pub mod reindex;
@@ -213,6 +214,7 @@ impl SealStore for DirStore {
                 remove::forget(&mut self.index, &mut self.durability, gfid);
             }
             SealCall::Evict { gfid } => {
+                self.index.forget(gfid);
                 for file in self.index.companions.get(gfid)?.into_iter().chain([self.index.file(gfid)?]) {
                     fadvise(&file, 0, None, Advice::DontNeed)?;
                 }
