@@ -113,3 +113,18 @@ fn a_lost_name_that_no_other_copy_had_is_reported_and_its_file_is_kept() {
     assert!(["/renamed", "/replaced"].iter().all(|dir| text(&scrub.stderr).contains(dir)), "{scrub:?}");
     run(command(["grep", "-rq", "precious"]).arg(brick.join(".brickraft/held/permanent")));
 }
+
+#[test]
+fn a_file_that_has_lost_its_seal_after_a_chmod_stays_readable_and_is_reported() {
+    let mut lab = volume_with(&["file"]);
+    let primary = lab.primary();
+    lab.hosts[1 - primary].kill();
+    run(command(["chmod", "600"]).arg(lab.hosts[2].mount("h3", "rep", "mnt").join("file")));
+    lab.hosts[2].unmount("mnt");
+    rustix::fs::removexattr(lab.brick_dir(primary).join("file"), "trusted.brickraft.gfid").expect("remove");
+    lab.hosts[1 - primary].start();
+    lab.whole();
+    assert!(fs::read(lab.hosts[2].mount("h3", "rep", "mnt").join("file")).expect("read") == OLD);
+    let scrub = lab.hosts[2].output(&["volume", "scrub", "rep", "--wait"]);
+    assert!(text(&scrub.stderr).contains("attributes or names: /file"), "{scrub:?}");
+}

@@ -45,22 +45,24 @@ fn a_lost_name_and_a_wrong_mode_fail_an_export_and_the_nameless_file_outlives_th
     fs::create_dir(&dir).expect("mkdir");
     ["lost", "secret"].into_iter().for_each(|name| write_durably(&dir.join(name), &OLD).expect("write"));
     host.ok(&["volume", "remove-brick", "rep", "replica", "1", &lab.hosts[1].brick_name("brick"), "force"]);
-    stop_and_start(&lab, || {
-        fs::remove_file(brick.join("dir/lost")).expect("remove");
-        fs::set_permissions(brick.join("dir/secret"), Permissions::from_mode(0o4777)).expect("chmod");
-    });
+    host.unmount("mnt");
+    host.ok(&["volume", "stop", "rep"]);
+    fs::remove_file(brick.join("dir/lost")).expect("remove");
+    fs::set_permissions(brick.join("dir/secret"), Permissions::from_mode(0o4777)).expect("chmod");
     let to = host.path("export");
     let export = host.output(&["brick", "export", "--to", &to.to_string_lossy(), &brick.to_string_lossy()]);
     let said = format!("{}{}", text(&export.stdout), text(&export.stderr));
     assert!(!export.status.success() && said.contains("dir: the directory has lost") && said.contains("secret: its attributes"), "{said}");
     assert_eq!(to.join("dir/secret").metadata().expect("stat").mode() & 0o7777, 0o600);
 
+    host.ok(&["volume", "start", "rep"]);
+    lab.whole_with(1);
     assert!(scrub_failure(&lab).contains("names: /dir"));
     fs::set_permissions(host.mount("h3", "rep", "mnt").join("dir"), Permissions::from_mode(0o755)).expect("chmod");
     host.unmount("mnt");
     assert!(scrub_failure(&lab).contains("/dir/secret"));
     host.ok(&["volume", "stop", "rep"]);
-    host.ok(&["--mode", "script", "volume", "delete", "rep"]);
+    host.ok(&["volume", "delete", "rep"]);
     wait_until("the brick is released", || !brick.join(".brickraft").exists());
     run(command(["sh", "-c", "cmp dir/secret lost+found/*-held/*"]).current_dir(&brick));
 }

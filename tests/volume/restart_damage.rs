@@ -103,6 +103,6 @@ fn a_restore_brings_back_a_deleted_file_whose_hidden_name_the_primary_has_lost()
     let retired = || text(&command(["find"]).arg(&far).args(["-path", "*/retired/*"]).output().expect("find").stdout).trim().to_owned();
     let name = wait_for("the file's hidden name", Duration::from_secs(60), || Some(retired()).filter(|name| !name.is_empty()));
     stop_and_start(&lab, || fs::remove_file(name).expect("remove"));
-    host.ok(&["--mode", "script", "volume", "snapshot", "restore", "first"]);
+    host.ok(&["volume", "snapshot", "restore", "first"]);
     assert!(fs::read(host.mount("h3", "rep", "mnt").join("file")).expect("read") == OLD);
 }

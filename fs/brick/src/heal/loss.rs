@@ -131,6 +131,9 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
             let begin = &found.name[..found.name.len().min(NAME_BYTES_MAX - 33)];
             name = [begin, b".", gfid.to_string().as_bytes()].concat().into();
             wire::done(call(&name).await?)?;
+            // Users take the other object for this one, so `status` has to tell them.
+            let path = format!("<gfid:{parent}>/{} (attributes only; it is back under this name)", String::from_utf8_lossy(&name));
+            let _ = seals::save(cx, cx.source, gfid, &path, Retention::Permanent, 0..0).await;
         }
         done => wire::done(done?)?,
     }

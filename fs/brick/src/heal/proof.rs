@@ -67,6 +67,14 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
         // Otherwise the source may have lost a change that the target never got.
         let is_seal_behind = unmet.is_some_and(|recorded| recorded.rights == 0) || version > ours.recorded().version;
         let is_only_the_seal = theirs.is_verified() && theirs.digests == ours.digests && is_seal_behind;
+        let is_unwritten = content(source) == content(target) && cx.plan.items.get(&gfid).is_some_and(|item| item.data.is_empty());
+        let reads_alike = (ours.digests.identity, ours.digests.layout) == (theirs.digests.identity, theirs.digests.layout);
+        if ours.is_unreadable() && !is_only_the_seal && theirs.is_verified() && is_unwritten && reads_alike {
+            // The target vouches for the content, so only the attributes stay in doubt.
+            let (permit, digests) = (keep_attributes(cx, &target.attr, None).await?, Some(Digests { rights: 0, ..ours.digests }));
+            seals::replace(cx, cx.source, gfid, &ours, Seal { digests, ..ours.recorded() }).await?;
+            return Ok(Proof { permit, unmet: digests });
+        }
         let permit = if ours.is_unreadable() && !is_only_the_seal && target.attr.kind == FileKind::File {
             // It is about to become unreadable too.
             Some(seals::save(cx, cx.target, gfid, &path, Retention::Permanent, 0..u64::MAX).await?.into())
