@@ -40,9 +40,13 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
     // The inode of a small file also has its checksums, so an overwrite can be lost with it.
     let content = |o: &ObjectInfo| (o.attr.kind == FileKind::File).then_some((o.attr.size, o.attr.mtime));
     let key = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum, content(o));
-    let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
     let unmet = ours.recorded().digests.filter(|_| ours.is_broken());
-    unmet.inspect(|_| cx.note_damaged(gfid));
+    if unmet.is_some() {
+        cx.note_damaged(gfid);
+        // The damage may be younger than the listing. A repair would then find nothing to change, and pass it on as right.
+        *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
+    }
+    let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
     let alone = judge(&[candidate(&ours, Standing::Source)]).filter(|_| !target.is_some_and(may_be_newer)).map(Permit::from);
     let target = match (alone.or_else(|| Permit::if_absent(target)), target) {
         (permit @ Some(_), _) => return Ok(Proof { permit, unmet }),

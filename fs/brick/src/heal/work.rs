@@ -401,6 +401,13 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
             return mark_both_unreadable(cx, gfid).await;
         }
     }
+    // Extended attributes are read when they are copied, which is after the seal was verified.
+    let damage = if damage.is_none() && permit.is_some() && source.xattr_sum != 0 {
+        let now = seals::inspect(cx, cx.source, gfid, false).await?;
+        now.recorded().digests.filter(|_| now.has_wrong_attributes())
+    } else {
+        damage
+    };
     match (damage, permit) {
         (Some(digests), _) => pass_on_damage(cx, gfid, digests).await,
         (None, Some(_)) => seals::take_version(cx, cx.target, gfid, &found).await,

@@ -2,6 +2,7 @@
 
 mod format;
 mod loss;
+mod midway;
 mod model;
 mod rounds;
 mod scrubs;

@@ -35,6 +35,12 @@ fn is_self_evident(parent: Gfid, name: &[u8], found: &FopResult) -> bool {
     parent == Gfid::FAR && parse_far_name(name).is_some_and(|(gfid, _)| found.as_ref().ok().and_then(Reply::object) == Some(gfid))
 }
 
+/// Whether a lookup in `FAR` has found another object than its name says.
+pub fn is_misnamed(fop: &Fop, found: &FopResult) -> bool {
+    let (Fop::Lookup { parent: Gfid::FAR, name }, Ok(Reply::Attr(attr))) = (fop, found) else { return false };
+    parse_far_name(name).is_some_and(|(gfid, _)| gfid != attr.gfid)
+}
+
 #[derive(Default)]
 pub struct Undecided {
     objects: BTreeMap<Gfid, Outcome>,
@@ -144,6 +150,7 @@ impl Undecided {
     pub fn censor(&self, fop: &Fop, result: &mut FopResult) -> bool {
         match (fop, result) {
             _ if self.objects.is_empty() => {}
+            (_, found) if self.contains(Gfid::FAR) && is_misnamed(fop, found) => return false,
             (Fop::Lookup { parent, name }, found) if self.awaits_names(*parent) && !is_self_evident(*parent, name, found) => return false,
             (Fop::Lookup { .. }, Ok(found)) => return !found.object().is_some_and(|gfid| self.awaits_copy(gfid)),
             (_, Ok(Reply::Entries { entries, .. })) => {

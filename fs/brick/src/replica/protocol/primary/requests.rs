@@ -12,7 +12,7 @@ use crate::replica::protocol::order::{Ticket, keys};
 use crate::replica::protocol::tasks::{DataTask, Task};
 use crate::replica::protocol::{order::Mode::Exclusive, sessions::Known};
 use crate::replica::recovery::lineage::Lineage;
-use crate::replica::verify::{access, confirm::Resume};
+use crate::replica::verify::{access, confirm::Resume, undecided::is_misnamed};
 use crate::replica::{ClientRequest, Cx, LocalCopy, RepOp, ReplicaError};
 use crate::store::{DataDone, DataOp, seals::SealCall};
 use crate::touches::{is_change, named_objects};
@@ -382,7 +382,8 @@ impl Primary {
         let mut result = objects(cx, &r).unwrap_or_else(|| access::query(cx, &r.fop));
         // A second brick confirms a lookup. Without one the seal has to.
         let checks_names = cx.awaits_second_copy() && matches!(r.fop, Fop::Lookup { .. });
-        let broken = broken_entries(cx, &r.fop, checks_names);
+        let mut broken = broken_entries(cx, &r.fop, checks_names);
+        broken.extend((broken.is_empty() && cx.group.in_sync.len() == 1 && is_misnamed(&r.fop, &result)).then_some(Gfid::FAR));
         if self.repairs_first(cx, &r, broken) || self.compares_first(cx, &r, &result) {
             return cx.order.done(ticket);
         }

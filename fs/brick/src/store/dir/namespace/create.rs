@@ -335,6 +335,10 @@ pub fn link(index: &mut Index, durability: &mut Durability, gfid: Gfid, (parent,
     }
     durability.note(&[parent.bucket(), gfid.bucket()])?;
     displace(index, &dir, name)?;
+    if stat.st_nlink > 1 {
+        // Its descriptor was cached as that of a file with one name.
+        index.forget(gfid);
+    }
     index.sealer.change_names(&dir, entry_hash(name, gfid), || {
         sys::link(index.private(), &path, &dir, name)?;
         if path != leaf_path(gfid) {

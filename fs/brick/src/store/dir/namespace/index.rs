@@ -38,6 +38,13 @@ pub enum Obj {
     Leaf(Vec<u8>),
 }
 
+#[derive(Clone)]
+struct OpenFile {
+    file: Arc<File>,
+    /// Otherwise two links do not prove that one of them is in the index.
+    has_one_name: bool,
+}
+
 /// Finds a brick's objects, and caches their descriptors.
 pub struct Index {
     path: PathBuf,
@@ -48,7 +55,7 @@ pub struct Index {
     private: Arc<File>,
     pub far: Far,
     dirs: Lru<Gfid, Arc<File>>,
-    files: Lru<Gfid, Arc<File>>,
+    files: Lru<Gfid, OpenFile>,
     pub companions: Companions,
     pub sealer: Sealer,
     pub findings: Findings,
@@ -204,7 +211,7 @@ impl Index {
     }
 
     pub fn remember_file(&mut self, gfid: Gfid, file: File) {
-        self.files.put(gfid, Arc::new(file));
+        self.files.put(gfid, OpenFile { file: Arc::new(file), has_one_name: true });
     }
 
     /// Keeps the subdirectory `name` open, because a tree walk asks for it next. A damaged one may have any gfid.
@@ -238,12 +245,12 @@ impl Index {
 
     /// A file's descriptor, if it is open.
     pub fn open_file(&mut self, gfid: Gfid) -> Option<Arc<File>> {
-        self.files.get(gfid)
+        self.files.get(gfid).map(|open| open.file)
     }
 
     /// An open file that still has both its name and its link in the index. Its descriptor saves the lookup of its path.
     pub fn linked_file(&mut self, gfid: Gfid) -> Option<(Arc<File>, Stat)> {
-        let file = self.files.get(gfid)?;
+        let file = self.files.get(gfid).filter(|open| open.has_one_name)?.file;
         sys::stat_fd(&file).ok().filter(|stat| stat.st_nlink == 2).map(|stat| (file, stat))
     }
 
@@ -438,9 +445,15 @@ impl Index {
     /// Any object.
     pub fn find(&mut self, gfid: Gfid) -> Res<(Obj, Stat)> {
         if self.cached_dir(gfid).is_none() {
-            match self.leaf(gfid) {
-                // Its descriptor would hide that from the comparison with another brick.
-                Err(Errno::ENOENT) => self.files.remove(gfid),
+            let leaf = self.leaf(gfid);
+            // A descriptor of what the index has lost would hide that from the comparison with another brick.
+            let is_indexed =
+                |file: &File| leaf.as_ref().is_ok_and(|(_, stat)| sys::stat_fd(file).is_ok_and(|open| open.st_ino == stat.st_ino));
+            if self.open_file(gfid).is_some_and(|file| !is_indexed(&file)) {
+                self.files.remove(gfid);
+            }
+            match leaf {
+                Err(Errno::ENOENT) => {}
                 other => return other.map(|(path, stat)| (Obj::Leaf(path), stat)),
             }
         }
@@ -449,16 +462,16 @@ impl Index {
 
     /// A regular file, open for reading and writing.
     pub fn file(&mut self, gfid: Gfid) -> Res<Arc<File>> {
-        if let Some(file) = self.files.get(gfid) {
+        if let Some(file) = self.open_file(gfid) {
             return Ok(file);
         }
         match self.find(gfid)? {
             (Obj::Dir(_), _) => Err(Errno::EISDIR),
             // Opening a device or a FIFO would act on it.
             (Obj::Leaf(_), stat) if sys::kind(&stat) != FileKind::File => Err(Errno::EINVAL),
-            (Obj::Leaf(path), _) => {
+            (Obj::Leaf(path), stat) => {
                 let file = Arc::new(sys::open_file(&self.private, &path)?);
-                self.files.put(gfid, Arc::clone(&file));
+                self.files.put(gfid, OpenFile { file: Arc::clone(&file), has_one_name: stat.st_nlink <= 2 });
                 Ok(file)
             }
         }

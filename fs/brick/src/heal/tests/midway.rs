@@ -1,0 +1,83 @@
+//! Damage to the source between any two calls of a heal never ends up under a valid seal.
+
+use super::stores::dir_store;
+use super::*;
+use crate::heal::wire::Side;
+use crate::store::seals::{SealCall, SealReturn, SealStore, Stamp};
+use crate::store::{BrickStore, DirStore, OpCtx};
+use brickraft_vocabulary::fop::{Fop, SetAttr, TimeSpec};
+use rustix::fs::{Mode, XattrFlags};
+use std::path::Path;
+
+const OBJECT: Gfid = Gfid([1; 16]);
+
+fn apply(store: &mut DirStore, seq: u64, fop: &Fop) {
+    *store.stamp() = Stamp::Operation(seq);
+    store.apply(fop, &OpCtx { time: TimeSpec { sec: seq.cast_signed(), nsec: 0 } }).expect("a change");
+    *store.stamp() = Stamp::Unknown;
+}
+
+/// Heals `OBJECT`, and runs `damage` before the source's call with the number `at`. Returns whether there were so many.
+fn heal(source: &mut DirStore, target: &mut DirStore, at: usize, damage: impl Fn()) -> bool {
+    let (mut healer, mut calls) = (Healer::guarded(Direction::Push, HealPlan::objects([OBJECT]), Loss::Restore), 0);
+    let wire = healer.task().wire().clone();
+    wire.allow_messages();
+    let mut count = || {
+        (calls == at).then(&damage);
+        calls += 1;
+    };
+    loop {
+        let step = healer.step(NOW, &mut |call| {
+            count();
+            execute(source, call)
+        });
+        if step == Step::Finished {
+            return calls > at;
+        }
+        while let Some((id, side, message)) = wire.pop_message() {
+            (side == Side::Local).then(&mut count);
+            let store = if side == Side::Local { &mut *source } else { &mut *target };
+            let result = SealStore::execute(store, &seals::decode(&message).expect("a call"));
+            wire.put_answer(id, postcard::to_allocvec(&result).expect("plain data").into());
+        }
+        while let Some((id, call)) = healer.poll_call() {
+            healer.on_return(id, execute(target, &call));
+        }
+    }
+}
+
+fn is_verified(store: &mut DirStore) -> bool {
+    matches!(SealStore::execute(store, &SealCall::Inspect { gfid: OBJECT, lists: false }), Ok(SealReturn::Evidence(found)) if found.is_verified())
+}
+
+#[test]
+fn damage_in_the_middle_of_a_heal_is_never_sealed_as_right() {
+    let (parent, name, gfid, mode, uid, gid) = (Gfid::ROOT, Bytes::from("it"), OBJECT, 0o700, 0, 0);
+    let creations =
+        [Fop::MkDir { parent, name: name.clone(), gfid, mode, uid, gid }, Fop::Create { parent, name, gfid, mode, uid, gid, open: false }];
+    let damages: [fn(&Path); 2] = [
+        |path| rustix::fs::chmod(path, Mode::RWXO).expect("chmod"),
+        |path| rustix::fs::setxattr(path, "user.a", b"bad", XattrFlags::empty()).expect("setxattr"),
+    ];
+    for (creation, damage) in creations.iter().flat_map(|creation| damages.map(|damage| (creation, damage))) {
+        for at in 0.. {
+            let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+            let [mut source, mut target] = temp.each_ref().map(dir_store);
+            for store in [&mut source, &mut target] {
+                store.enable();
+                apply(store, 2, creation);
+                apply(store, 3, &Fop::SetXattr { gfid, name: "user.a".into(), value: "ok".into(), flags: 0 });
+            }
+            apply(&mut source, 4, &Fop::SetAttr { gfid, set: SetAttr { mtime: Some(TimeSpec::default()), ..SetAttr::default() } });
+            let path = source.path().join("it");
+            if !heal(&mut source, &mut target, at, || damage(&path)) {
+                assert!(at > 2, "the heal has compared nothing");
+                break;
+            }
+            let is_right = |store: &mut DirStore| {
+                store.heal_stat(gfid).expect("stat").0.mode == mode && store.heal_xattrs(gfid).expect("list")[0].1 == "ok"
+            };
+            assert!([&mut source, &mut target].into_iter().all(|store| is_right(store) || !is_verified(store)), "{creation:?}, call {at}");
+        }
+    }
+}
