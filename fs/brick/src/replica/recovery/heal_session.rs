@@ -23,6 +23,16 @@ fn changes_content(call: &HealCall) -> bool {
     }
 }
 
+/// The file whose data or size a call changes.
+fn rewritten_file(call: &HealCall) -> Option<Gfid> {
+    match (call, BlockCall::decode(call)) {
+        (_, Some((gfid, call))) => matches!(call, BlockCall::Fix(_)).then_some(gfid),
+        (HealCall::Batch(calls), _) => calls.iter().find_map(rewritten_file),
+        (HealCall::Write { gfid, .. } | HealCall::Truncate { gfid, .. }, _) => Some(*gfid),
+        _ => None,
+    }
+}
+
 /// Executes a message that is a [`SealCall`], and returns its encoded result.
 pub fn answer_seal_call(cx: &mut Cx, message: &[u8]) -> Option<Bytes> {
     let call = seals::decode(message)?;
@@ -45,6 +55,8 @@ pub struct Heals {
     /// A session has more local work, so the timer should fire soon.
     pub has_more: bool,
     changed_disk: bool,
+    /// This brick's files that a joining brick's copy has repaired. The bricks that were in sync already have the earlier content.
+    pub rewritten: BTreeSet<Gfid>,
     /// The last objects that joining bricks were told to create. They include those of all unanswered calls.
     last_created: VecDeque<Gfid>,
 }
@@ -141,6 +153,7 @@ impl<W: Work + ?Sized> HealSession<W> {
                 return None;
             }
             heals.changed_disk |= changes_content(call);
+            heals.rewritten.extend(rewritten_file(call).filter(|_| self.attempt != 0 && cx.group.in_sync.len() > 1));
             Some(local.integrity.execute_heal_call(cx, call))
         });
         let mut has_more = false;

@@ -165,6 +165,13 @@ impl Primary {
         self.blocks.take_finished().into_iter().for_each(|request| self.resume(cx, Resume::Confirmed(request)));
         let is_drained = self.is_drained(cx);
         moved |= self.joins.advance(cx, local, &mut self.pipeline, &mut self.scrubs, is_drained);
+        while !self.joins.is_running()
+            && self.repairs.has_room()
+            && let Some(gfid) = self.pipeline.heals.rewritten.pop_first()
+        {
+            self.repairs.queue_verification(cx, gfid);
+            moved = true;
+        }
         if self.scrubs.step(cx, local, &mut self.pipeline.heals, is_drained, &self.repairs) {
             moved |= self.scrubs.next_stage(cx, &mut self.pipeline, &mut self.repairs, &mut self.checkpoints);
         }

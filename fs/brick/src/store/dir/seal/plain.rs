@@ -11,11 +11,11 @@ use std::path::Path;
 
 /// Whether `test` holds for the record at `path`, and that record has not changed meanwhile.
 fn holds(path: &Path, test: impl FnOnce(At<'_>, &Record) -> Res<bool>) -> Res<bool> {
-    // The brick itself may be named as `.`.
-    let path = if path.symlink_metadata()?.is_dir() { path.canonicalize()? } else { path.to_owned() };
-    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
-    let parent = File::open(parent)?;
-    let at = At::Path(&parent, name.as_bytes());
+    let (dir, name) = match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) if !path.symlink_metadata()?.is_dir() => (File::open(parent)?, Some(name)),
+        _ => (File::open(path)?, None),
+    };
+    let at = name.map_or(At::Fd(&dir), |name| At::Path(&dir, name.as_bytes()));
     let Some(before) = Record::read(at)?.filter(|record| record.seal.is_some()) else { return Ok(false) };
     Ok(test(at, &before)? && Record::read(at)?.is_some_and(|after| after.seal == before.seal))
 }
