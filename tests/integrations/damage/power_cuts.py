@@ -37,6 +37,8 @@ class Writer:
         for root in [self.model, MOUNT]:
             (root / name).mkdir()
             list(feature(root / name / "it"))
+        # A link or a device cannot be synced. The disks' logs are in order, so a later change of its directory takes its attributes along.
+        os.utime(MOUNT / name)
         for path in [*(self.model / name).rglob("*"), self.model / name, self.model]:
             if path.is_file() or path.is_dir():
                 sync(MOUNT / path.relative_to(self.model))
