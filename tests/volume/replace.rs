@@ -126,9 +126,9 @@ fn a_replacement_that_was_cut_off_is_taken_up_by_another_server() {
     assert_eq!(members(&lab.hosts[2]).len(), 3);
     assert_eq!(lab.hosts[2].ok(&["peer", "status"]).matches("Hostname: ").count(), 2, "each server once");
     let written = writer.finish();
-    written.assert_no_error();
     // h2 had the only brick in sync.
-    written.assert_kept_after_crashes(&mnt, 1);
+    written.assert_no_error_but_one_append(&mnt);
+    written.assert_kept(&mnt);
 }
 
 /// Bricks come and go by name; what a former one left is taken back, and not copied again.

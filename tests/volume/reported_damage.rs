@@ -4,7 +4,7 @@ use crate::bad_copies::rot;
 use crate::clean_stop::stop_and_start;
 use crate::lab::Lab;
 use crate::outage_damage::{OLD, volume_with};
-use crate::support::{command, run, text, wait_for};
+use crate::support::{BRICKRAFT, command, output, run, text, wait_for};
 use crate::writer::write_durably;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -49,11 +49,11 @@ fn a_lost_name_and_a_wrong_mode_fail_an_export_and_the_nameless_file_outlives_th
     host.ok(&["volume", "stop", "rep"]);
     fs::remove_file(brick.join("dir/lost")).expect("remove");
     fs::set_permissions(brick.join("dir/secret"), Permissions::from_mode(0o4777)).expect("chmod");
-    let to = host.path("export");
-    let export = host.output(&["brick", "export", "--to", &to.to_string_lossy(), &brick.to_string_lossy()]);
+    let out = tempfile::tempdir().expect("a directory");
+    let export = output(command([BRICKRAFT, "brick", "export", "--to"]).arg(out.path()).arg(&brick));
     let said = format!("{}{}", text(&export.stdout), text(&export.stderr));
     assert!(!export.status.success() && said.contains("dir: the directory has lost") && said.contains("secret: its attributes"), "{said}");
-    assert_eq!(to.join("dir/secret").metadata().expect("stat").mode() & 0o7777, 0o600);
+    assert_eq!(out.path().join("dir/secret").metadata().expect("stat").mode() & 0o7777, 0o600);
 
     host.ok(&["volume", "start", "rep"]);
     lab.whole_with(1);

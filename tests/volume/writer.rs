@@ -1,6 +1,7 @@
 //! A program that writes, syncs, and remembers what it was told is safe.
 
 use crate::support::{repeated, short_or_soak, wait_for};
+use rustix::io::Errno;
 use std::collections::HashMap;
 use std::fs;
 use std::io::{self, Write};
@@ -139,27 +140,29 @@ impl Written {
         assert!(failed.is_empty(), "of {} steps some failed: {failed:?}", self.steps.len());
     }
 
+    /// The same after all in-sync bricks have died together once. An append that was applied but not answered then fails with `EIO`.
+    #[track_caller]
+    pub fn assert_no_error_but_one_append(&self, root: &Path) {
+        let log = fs::read_to_string(root.join(&self.dir).join("log")).expect("the log");
+        let is_applied_once = |s: &Step| log.lines().filter(|line| *line == s.number.to_string()).count() == 1;
+        let is_eio = |s: &Step| s.result.as_ref().err().and_then(Errno::from_io_error) == Some(Errno::IO);
+        let failed: Vec<_> = self.steps.iter().filter(|s| s.result.is_err()).take(5).collect();
+        assert!(failed.len() <= 1 && failed.iter().all(|s| is_eio(s) && is_applied_once(s)), "these steps failed: {failed:?}");
+    }
+
     /// All that was acknowledged is there, below the mount (or brick) `root`, as it was written.
     #[track_caller]
     pub fn assert_kept(&self, root: &Path) {
-        self.assert_kept_after_crashes(root, 0);
-    }
-
-    /// The same after all in-sync bricks have died together, `crashes` times. Each time the append in flight may have been repeated.
-    #[track_caller]
-    pub fn assert_kept_after_crashes(&self, root: &Path, crashes: usize) {
         let dir = root.join(&self.dir);
         let log = fs::read_to_string(dir.join("log")).expect("the log");
         let mut logged = HashMap::<&str, usize>::new();
         log.lines().for_each(|line| *logged.entry(line).or_default() += 1);
-        let mut repeated = 0;
         for s in self.steps.iter().filter(|s| s.result.is_ok()) {
             let path = dir.join(name(s.number));
             let got = fs::read(&path).unwrap_or_else(|e| panic!("{} was acknowledged: {e}", path.display()));
             assert!(got == content(s.number), "{} has {} bytes that are not what was acknowledged", path.display(), got.len());
             let times = logged.get(&*s.number.to_string()).copied().unwrap_or(0);
-            repeated += times.saturating_sub(1);
-            assert!(times > 0 && repeated <= crashes, "line {} of the log is there {times} times", s.number);
+            assert!(times == 1, "line {} of the log is there {times} times", s.number);
         }
     }
 }
