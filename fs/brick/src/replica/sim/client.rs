@@ -125,6 +125,10 @@ impl Client {
         self.script.insert(0, fop);
     }
 
+    pub const fn awaits_answer(&self) -> bool {
+        self.current.is_some()
+    }
+
     pub fn is_idle(&self) -> bool {
         self.current.is_none() && self.script.is_empty()
     }

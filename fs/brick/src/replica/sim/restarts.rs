@@ -28,12 +28,16 @@ fn a_retried_append_is_not_repeated_however_much_has_followed_it() {
     const SIZE: u64 = 40 << 20;
     for was_applied in [false, true] {
         let mut w = world(1, 2);
+        act(&mut w, 0, Fop::GetAttr { gfid: log() }).unwrap();
         w.client_cut.extend((!was_applied).then_some((0, 1)));
         begin(&mut w, 0, Fop::Append { gfid: log() });
-        while was_applied && w.picture(1)["/log"].0.size == 0 {
+        while !w.clients[0].awaits_answer() {
             w.run_for(Duration::from_micros(10));
         }
+        // A request that is on its way arrives, but its answer is lost.
         w.client_cut.insert((0, 1));
+        w.run_for(ms(100));
+        assert_eq!(w.picture(1)["/log"].0.size, if was_applied { 8 } else { 0 });
         act(&mut w, 1, Fop::SetAttr { gfid: log(), set: SetAttr { size: Some(SIZE), ..SetAttr::default() } }).unwrap();
         w.crash(1);
         w.start(1);
