@@ -19,16 +19,17 @@ pub(crate) struct ScrubFirst {
 impl ScrubFirst {
     /// Damage that remains does not stop the command, since the bricks that are `leaving` could not repair it.
     pub(super) fn run(self, c: &Context_, name: &str, leaving: &[String]) -> Result<()> {
-        let is_due = |report: HealReport| report.groups.iter().any(|group| leaves_one_copy(&report, group, leaving));
+        if self.no_scrub {
+            return Ok(());
+        }
         let warn = |why: &str| eprintln!("warning: keep the files of {} until a scrub succeeds: {why}", leaving.join(" "));
-        match (!self.no_scrub).then(|| c.ask(&Ask::VolumeHealInfo { name: name.to_owned() }).map(is_due)) {
-            Some(Ok(true)) => {}
-            // A volume that is stopped or down cannot be scrubbed, and its bricks must still be replaceable.
-            Some(Err(_)) => {
-                warn("the other copies cannot be verified now");
-                return Ok(());
-            }
-            _ => return Ok(()),
+        // A volume that is stopped or down cannot be scrubbed, and its bricks must still be replaceable.
+        let Ok(report) = c.ask::<HealReport>(&Ask::VolumeHealInfo { name: name.to_owned() }) else {
+            warn("the other copies cannot be verified now");
+            return Ok(());
+        };
+        if !report.groups.iter().any(|group| leaves_one_copy(&report, group, leaving)) {
+            return Ok(());
         }
         eprintln!("Scrubbing {name} first, since only one copy will be in sync; --no-scrub skips this.");
         let scrub = c.ask(&Ask::VolumeScrub { name: name.to_owned() }).map_err(|e| anyhow!("volume scrub: {name}: failed: {e}"))?;

@@ -10,7 +10,7 @@ use super::proof::mark_unreadable;
 use super::seals::{self, inspect, inspect_fully};
 use super::task::{Task, Work};
 use super::wire::{self, Side, Wire};
-use super::work::Lister;
+use super::work::{Lister, has_no_name};
 use crate::checksums::calls::{BlockCall, Report};
 use crate::store::seals::{Evidence, Retention, Seal, SealCall};
 use brickraft_copy::content::{ContentSum, UNREADABLE};
@@ -204,7 +204,7 @@ impl CopyStep {
         Self::new(Direction::Push, async move |cx: Cx| {
             let mut objects = Lister::new(&cx, cx.source, dir.bucket(), Span::default());
             while let Some(gfid) = objects.peek().await? {
-                if objects.take(gfid).flatten().is_some_and(|object| object.attr.nlink == 0) {
+                if objects.take(gfid).flatten().as_ref().is_some_and(has_no_name) {
                     hold_if_nameless(&cx, gfid).await?;
                 }
             }

@@ -43,7 +43,7 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
     let unmet = ours.recorded().digests.filter(|_| ours.is_broken());
     if unmet.is_some() {
         cx.note_damaged(gfid);
-        // The damage may be younger than the listing. A repair would then find nothing to change, and pass it on as right.
+        // The listing may predate the damage. A repair based on it would change nothing, and the damage would be replicated.
         *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
     }
     let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
@@ -74,7 +74,7 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
         let is_unwritten = content(source) == content(target) && cx.plan.items.get(&gfid).is_some_and(|item| item.data.is_empty());
         let reads_alike = (ours.digests.identity, ours.digests.layout) == (theirs.digests.identity, theirs.digests.layout);
         if ours.is_unreadable() && !is_only_the_seal && theirs.is_verified() && is_unwritten && reads_alike {
-            // The target vouches for the content, so only the attributes stay in doubt.
+            // The target's seal verifies the content, so only the attributes remain unverified.
             let (permit, digests) = (keep_attributes(cx, &target.attr, None).await?, Some(Digests { rights: 0, ..ours.digests }));
             seals::replace(cx, cx.source, gfid, &ours, Seal { digests, ..ours.recorded() }).await?;
             return Ok(Proof { permit, unmet: digests });

@@ -202,7 +202,7 @@ impl<'a> Lister<'a> {
 }
 
 /// An object that is not a directory, in the index only.
-fn has_no_name(o: &ObjectInfo) -> bool {
+pub(super) fn has_no_name(o: &ObjectInfo) -> bool {
     o.attr.nlink == 0 && o.place.is_none()
 }
 

@@ -448,7 +448,7 @@ impl Index {
             let leaf = self.leaf(gfid);
             // A descriptor of what the index has lost would hide that from the comparison with another brick.
             let is_indexed =
-                |file: &File| leaf.as_ref().is_ok_and(|(_, stat)| sys::stat_fd(file).is_ok_and(|open| open.st_ino == stat.st_ino));
+                |file: &File| leaf.as_ref().is_ok_and(|(_, stat)| sys::stat_fd(file).is_ok_and(|open| sys::is_same_inode(&open, stat)));
             if self.open_file(gfid).is_some_and(|file| !is_indexed(&file)) {
                 self.files.remove(gfid);
             }
