@@ -2,12 +2,13 @@
 
 use crate::clean_stop::stop_and_start;
 use crate::lab::Lab;
-use crate::support::{command, run, text};
+use crate::support::{command, run, text, wait_for};
 use crate::writer::write_durably;
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::Duration;
 
 pub const OLD: [u8; 16_384] = [7; 16_384];
 
@@ -117,6 +118,14 @@ fn a_lost_name_that_no_other_copy_had_is_reported_and_its_file_is_kept() {
 #[test]
 fn a_file_that_has_lost_its_seal_after_a_chmod_stays_readable_and_is_reported() {
     let mut lab = volume_with(&["file"]);
+    // Until a checkpoint the journal lists the file's first write, which the heal cannot tell from one during the outage.
+    // A clean stop has cleared the dirty buckets without one, so another change has to show it.
+    write_durably(&lab.hosts[2].mount("h3", "rep", "mnt").join("other"), b"").expect("write");
+    lab.hosts[2].unmount("mnt");
+    wait_for("a checkpoint", Duration::from_secs(120), || {
+        lab.hosts[2].ok(&["volume", "heal", "rep"]);
+        (lab.hosts[2].json(&["volume", "heal", "rep", "info"])["groups"][0]["dirty_buckets"] == 0).then_some(())
+    });
     let primary = lab.primary();
     lab.hosts[1 - primary].kill();
     run(command(["chmod", "600"]).arg(lab.hosts[2].mount("h3", "rep", "mnt").join("file")));
