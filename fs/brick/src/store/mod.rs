@@ -231,7 +231,7 @@ pub trait BrickStore: HealStore {
     /// Whether the identity file is still there and ours, and the index's root too: false after somebody
     /// emptied or replaced the directory. Cheap enough to ask once a second.
     fn intact(&mut self) -> bool;
-    /// Whether the brick may lack changes that it had synced, because its redo log was damaged. This outlasts restarts.
+    /// Whether the brick may lack changes that it had synced, because its redo log was damaged, which outlasts restarts, or `far` was gone.
     fn is_incomplete(&self) -> bool {
         false
     }

@@ -22,6 +22,7 @@ use crate::replica::context::next_incarnation;
 use crate::replica::recovery::lineage::Lineage;
 use crate::replica::{BrickId, ConfigProposal, Cx, GroupConfig, Identity, PeerMsg, ReplicaOutput, Role};
 use brickraft_engine::types::Time;
+use brickraft_vocabulary::fop::Gfid;
 use std::collections::BTreeMap;
 
 /// The primary's view of which bricks must leave the in-sync set.
@@ -146,9 +147,9 @@ pub fn enter_epoch(cx: &mut Cx, config: GroupConfig) -> Option<GroupConfig> {
     Some(last)
 }
 
-/// The brick is in sync again after its redo log was found damaged.
+/// The brick is in sync again after its redo log was found damaged, or `far` gone. The latter has a report of its own.
 fn accept_incomplete_disk(cx: &mut Cx) {
-    if cx.others().is_empty() {
+    if cx.others().is_empty() && !cx.has_wrong_names(Gfid::FAR) {
         let effect = "changes that were synced just before the power cut may be missing; the log is kept in .brickraft/lost";
         cx.note_damage(format!("the redo log of the last copy in sync was damaged: {effect}"));
     }

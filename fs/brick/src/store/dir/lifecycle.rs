@@ -5,6 +5,7 @@ use super::durability::{Durability, history, page_cache};
 use super::held::PERMANENT;
 use super::namespace::far::{FAR_BYTES_MAX, Far, OVERFLOW};
 use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
+use super::seal::{note_new_far, reindex::restore_root};
 use super::sums::GENERATIONS_FILE;
 use super::{DirStore, IoQueue, Prefetcher, own, probe, redo, sys};
 use crate::heal::{ChangeSet, HealPlan};
@@ -97,8 +98,10 @@ impl DirStore {
             e => StoreError::Io { path: private_path.clone(), doing: "lock the brick", source: e.into() },
         })?;
         let meta = own::read_meta(&private, &private_path)?.ok_or_else(|| StoreError::NotABrick { path: path.clone() })?;
+        let mut has_lost_far = false;
         for name in SUBDIRECTORIES {
             match sys::mkdir(&private, name.as_bytes()) {
+                Ok(()) if name == "far" => has_lost_far = note_new_far(&root, &private).map_err(errno_error(&private_path, "seal far"))?,
                 Ok(()) | Err(Errno::EEXIST) => {}
                 Err(e) => return Err(errno_error(&private_path, "create a subdirectory")(e)),
             }
@@ -118,6 +121,9 @@ impl DirStore {
         let queue = IoQueue::new().map_err(io_error(&path, "set up io_uring"))?;
         let prefetcher = Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
         let mut index = Index::new(path.clone(), root, private, far);
+        if let Err(error) = restore_root(&index) {
+            tracing::warn!(path = %path.display(), %error, "cannot check or restore the gfid of the brick's root");
+        }
         let sweeper = Sweeper::start(&mut index, changed, change_log.last()).map_err(errno_error(&path, "clean up interrupted changes"))?;
         let mut store = Self {
             meta,
@@ -138,6 +144,7 @@ impl DirStore {
         };
         store.is_incomplete =
             redo::replay::replay(&mut store).map_err(errno_error(&path, "replay .brickraft/tmp/redo, which holds synced changes"))?;
+        store.is_incomplete |= has_lost_far;
         match probe::limits(store.index.private()) {
             Ok(limits) => store.limits = Some(limits),
             Err(e) => tracing::warn!(path = %path.display(), error = %e, "cannot measure the limits of the brick's file system"),

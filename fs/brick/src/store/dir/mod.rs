@@ -124,8 +124,10 @@ impl DirStore {
             return Ok(false);
         }
         let private = self.path().join(private_name());
-        if !same(&private.join("index").symlink_metadata()?, &self.index_dir.metadata()?) {
-            return Ok(false);
+        for (name, dir) in [("index", &self.index_dir), ("far", &**self.index.far.dir())] {
+            if !same(&private.join(name).symlink_metadata()?, &dir.metadata()?) {
+                return Ok(false);
+            }
         }
         Ok(
             matches!(own::read_meta(self.index.private(), &private), Ok(Some(m)) if m.volume == self.meta.volume && m.brick == self.meta.brick)
@@ -171,7 +173,7 @@ impl BrickStore for DirStore {
 
     fn clear_incomplete(&mut self) -> Result<(), Errno> {
         if std::mem::take(&mut self.is_incomplete) {
-            redo::replay::archive_damaged(self.index.private(), self.meta.incarnation)?;
+            sys::except(Errno::ENOENT, redo::replay::archive_damaged(self.index.private(), self.meta.incarnation))?;
         }
         Ok(())
     }

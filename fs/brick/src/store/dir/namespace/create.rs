@@ -222,7 +222,7 @@ impl NewNode {
     pub fn create_in_index(&self, index: &mut Index, durability: &mut Durability, known: Option<Fixups>) -> Res<Fixups> {
         let path = leaf_path(self.gfid);
         let is_orphan = index.may_have_orphans() && sys::stat_opt(index.private(), &orphan_path(self.gfid))?.is_some();
-        if is_orphan || (index.places(self.gfid).is_ok() && index.dir(self.gfid).is_ok()) {
+        if is_orphan || (index.places(self.gfid).is_ok() && index.live_dir(self.gfid).is_ok()) {
             return Err(Errno::EEXIST);
         }
         let is_clustered = self.kind == FileKind::File && durability.syncs.clusters_next();

@@ -12,6 +12,10 @@ use std::os::unix::fs::MetadataExt;
 pub const LOST_AND_FOUND: &str = "lost+found";
 /// Names that the operator is told.
 const NAMED_MAX: usize = 3;
+/// The levels of directories in `index`, which have no gfids. fsck may have moved any of them.
+const INDEX_DEPTH: u32 = 2;
+/// The entries of one directory in `lost+found` that are examined.
+const SEARCHED_MAX: usize = 16;
 
 /// Moves what stands under a name to `lost`, if anything does.
 pub fn displace(index: &Index, dir: &File, path: &[u8]) -> Res<()> {
@@ -42,9 +46,16 @@ fn describe_found_by_fsck(index: &Index) -> Option<String> {
     let path = top.join(LOST_AND_FOUND);
     // The volume may have a directory of that name.
     let dir = File::open(&path).ok().filter(|dir| At::Fd(dir).gfid() == Ok(None))?;
-    let is_ours = |name: &[u8]| At::Path(&dir, name).gfid().is_ok_and(|gfid| gfid.is_some());
-    sys::list(&dir, 0, 0).ok()?.iter().any(|entry| is_ours(&entry.name)).then(|| {
+    has_objects(&dir, INDEX_DEPTH).then(|| {
         format!("{SET_ASIDE} by fsck in {}, where they count as hard links and block a rebalance; scrub the volume first", path.display())
+    })
+}
+
+/// Looks at the first entries of a directory, and of those up to `depth` below it.
+pub fn has_objects(dir: &File, depth: u32) -> bool {
+    sys::list(dir, 0, 0).unwrap_or_default().iter().filter(|entry| !entry.name.is_empty()).take(SEARCHED_MAX).any(|entry| {
+        At::Path(dir, &entry.name).gfid().is_ok_and(|gfid| gfid.is_some())
+            || (depth > 0 && sys::open_dir(dir, &entry.name).is_ok_and(|below| has_objects(&below, depth - 1)))
     })
 }
 

@@ -1,16 +1,19 @@
 //! Names that stand for objects of other groups.
 
 use super::index::Index;
-use crate::store::dir::sys::{self, Res};
+use crate::store::dir::seal::digests;
+use crate::store::dir::sys::{self, At, Res};
 use crate::store::pointer::{End, pointer};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::pointer::Pointer;
 use rustix::fs::Stat;
 use std::fs::File;
 
-/// What the object under this name points to, if it is a pointer.
+/// What the object under this name points to, if it is a pointer. One whose text contradicts its seal may lead to another file,
+/// so it counts as a damaged symbolic link, which can be removed but not read.
 pub fn pointer_at(dir: &File, name: &[u8], stat: &Stat) -> Res<Option<Pointer>> {
-    pointer(sys::kind(stat), stat.st_uid, stat.st_gid, || sys::readlink(dir, name))
+    let Some(found) = pointer(sys::kind(stat), stat.st_uid, stat.st_gid, || sys::readlink(dir, name))? else { return Ok(None) };
+    Ok((!digests::has_wrong_identity(At::Path(dir, name), stat)?).then_some(found))
 }
 
 /// One end of a rename.

@@ -3,7 +3,7 @@
 use super::record::Record;
 use crate::store::check;
 use crate::store::dir::sys::{self, At, Res};
-use crate::store::seals::Digests;
+use crate::store::seals::{Digests, Seal};
 use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::{FileKind, Gfid};
 use brickraft_vocabulary::stripe::XATTR_LAYOUT;
@@ -46,4 +46,10 @@ pub const fn has_xattrs(digests: Digests) -> bool {
 pub fn contradict(record: &Record, at: At<'_>, stat: &Stat, is_thorough: bool) -> bool {
     let Some(recorded) = record.seal.and_then(|seal| seal.digests) else { return false };
     compute(record.gfid, at, stat, is_thorough || has_xattrs(recorded)).is_ok_and(|actual| actual != recorded)
+}
+
+/// Whether an object has another kind, device or link text than its seal has recorded.
+pub fn has_wrong_identity(at: At<'_>, stat: &Stat) -> Res<bool> {
+    let Some(Record { gfid, seal: Some(Seal { digests: Some(recorded), .. }), .. }) = Record::read(at)? else { return Ok(false) };
+    Ok(compute(gfid, at, stat, false)?.identity != recorded.identity)
 }

@@ -21,6 +21,7 @@ use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use findings::DirState;
 use record::Record;
 use rustix::fs::{Advice, fadvise};
+use std::fs::File;
 
 /// A directory with more names, or a larger size, is not listed in one call.
 const LISTED_MAX: usize = 1024;
@@ -53,6 +54,15 @@ pub fn check_lookup(index: &mut Index, dir: Gfid, name: &[u8], found: Option<Gfi
             index.findings.note(dir);
         }
     }
+}
+
+/// `far` had to be created. A brick with seals has had one, so the new one's seal must show that it lacks names. Returns whether it does.
+pub fn note_new_far(root: &File, private: &File) -> Res<bool> {
+    if Record::read(At::Fd(root))?.is_none_or(|record| record.seal.is_none()) {
+        return Ok(false);
+    }
+    let seal = Some(Seal { names: Some(u64::MAX), ..Seal::default() });
+    Record { gfid: Gfid::FAR, seal, header: Some(Vec::new()) }.write(At::Path(private, b"far")).map(|()| true)
 }
 
 fn fingerprint(at: At<'_>) -> Option<Fingerprint> {

@@ -2,10 +2,10 @@
 
 use super::digests;
 use super::record::{BROKEN, Record};
-use crate::store::check;
 use crate::store::dir::namespace::index::{DirPlace, Index, leaf_path, open_bucket, parse_name};
-use crate::store::dir::namespace::{Entry, far::name_of, repair};
+use crate::store::dir::namespace::{Entry, far::name_of, foreign::has_objects, repair};
 use crate::store::dir::sys::{self, At, Res};
+use crate::store::{XATTR_GFID, check};
 use brickraft_vocabulary::fop::{Errno, Gfid, if_any};
 
 /// Entries of a bucket that are searched for a damaged name.
@@ -67,6 +67,18 @@ pub fn restore_confirmed(index: &mut Index, parent: Gfid, name: &[u8], gfid: Gfi
         _ => return Ok(false),
     }
     Ok(true)
+}
+
+/// Gives the root its gfid back, with a broken seal where there are seals. Otherwise the brick would count as emptied for ever.
+/// A copy that was made without any gfids is left alone.
+pub fn restore_root(index: &Index) -> Res<()> {
+    let at = At::Fd(index.root());
+    let value = sys::except(Errno::ENODATA, at.get_xattr(XATTR_GFID.as_bytes()))?;
+    if at.gfid()? == Some(Gfid::ROOT) || (value.is_none() && !has_objects(index.root(), 0)) {
+        return Ok(());
+    }
+    let is_sealed = Record::read(At::Fd(index.far.dir()))?.is_some_and(|far| far.seal.is_some());
+    Record { gfid: Gfid::ROOT, seal: is_sealed.then_some(BROKEN), header: None }.write(at)
 }
 
 /// For an index entry whose object lacks that gfid. `ESTALE`: it was the entry that was wrong, and it is gone. Otherwise the object

@@ -142,3 +142,48 @@ fn a_name_that_is_lost_after_its_directory_was_verified_is_missed() {
     assert_eq!(b.store().query(&Fop::Lookup { parent: id(1), name: name("f") }), Err(Errno::ENOENT));
     assert_eq!((b.store().take_broken(), b.store().check_names(id(1))), (vec![id(1)], NameCheck::Wrong));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_pointer_with_another_text_is_not_followed_and_can_be_removed() {
+    let (mut b, parent, kind) = (sealed(), Gfid::ROOT, FileKind::File);
+    for (text, gfid, to) in [("p", id(5), id(6)), ("q", id(7), id(8))] {
+        b.store().apply(&Fop::Point { parent, name: name(text), gfid, to, kind }, &CTX).unwrap();
+    }
+    // The link with the text of `q` gets the seal of `p`.
+    let (root, mut seal) = (b.path().to_owned(), [0; 256]);
+    let len = rustix::fs::lgetxattr(root.join("p"), crate::store::XATTR_GFID, &mut seal).unwrap();
+    rustix::fs::lsetxattr(root.join("q"), crate::store::XATTR_GFID, &seal[..len], rustix::fs::XattrFlags::empty()).unwrap();
+    let mut lookup = |text| b.store().query(&Fop::Lookup { parent, name: name(text) }).unwrap();
+    assert!(matches!((lookup("p"), lookup("q")), (Reply::Pointer { .. }, Reply::Attr(link)) if link.kind == FileKind::Symlink));
+    b.store().apply(&Fop::Unlink { parent, name: name("q") }, &CTX).unwrap();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_loss_of_far_is_noticed_while_the_brick_runs_and_after_a_restart() {
+    let mut b = sealed();
+    assert!(b.store().intact() && evidence(&mut b, Gfid::FAR).is_verified());
+    let private = b.path().join(".brickraft");
+    std::fs::rename(private.join("far"), private.join("fas")).unwrap();
+    assert!(!b.store().intact());
+    b.reopen();
+    b.store().enable();
+    assert!(b.store().is_incomplete() && evidence(&mut b, Gfid::FAR).has_wrong_names());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_root_with_a_damaged_gfid_gets_it_back_under_a_broken_seal() {
+    let damages: [fn(&Path); 2] = [
+        |root| rustix::fs::removexattr(root, crate::store::XATTR_GFID).unwrap(),
+        |root| rustix::fs::setxattr(root, crate::store::XATTR_GFID, &[0; 16], rustix::fs::XattrFlags::empty()).unwrap(),
+    ];
+    for damage in damages {
+        let mut b = sealed();
+        damage(&b.path());
+        assert!(!b.store().intact());
+        b.reopen();
+        assert!(b.store().intact() && evidence(&mut b, Gfid::ROOT).is_broken());
+    }
+}
