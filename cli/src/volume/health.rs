@@ -89,11 +89,20 @@ fn diverged(c: &Context_, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Stays until all copies are in sync and none is being compared, and shows them then.
+/// Stays until all copies are in sync and none is being compared, and shows them then. It fails if a disk's errors prevent that.
 fn follow(c: &Context_, report: HealReport) -> Result<()> {
     let (what, ask) = (format!("heal {}", report.name), Ask::VolumeHealInfo { name: report.name.clone() });
-    c.print.show(&until_over(c, &what, (&ask, report), unfinished)?, heal_text);
+    let report = until_over(c, &what, (&ask, report), |r| unfinished(r).filter(|_| blocked_by_disk(r).is_none()))?;
+    if let Some(heal) = blocked_by_disk(&report) {
+        let (name, brick) = (&report.name, brick_name(&report, heal.brick));
+        bail!("volume heal: {name}: {brick} stays out of sync: {}. Run fsck on the disk that has the errors, or replace it", heal.state);
+    }
+    c.print.show(&report, heal_text);
     Ok(())
+}
+
+fn blocked_by_disk(r: &HealReport) -> Option<&HealInfo> {
+    r.groups.iter().flat_map(|g| &g.heals).find(|heal| heal.state.contains("(Input/output error)"))
 }
 
 /// How far the brick is that will take the longest.

@@ -31,6 +31,8 @@ pub(super) struct State {
     pub touched: BTreeSet<Gfid>,
     /// Objects outside the plan to look at; true: wholly (the target did not have it).
     pub extra: BTreeMap<Gfid, bool>,
+    /// Objects that have vanished while they were healed, and are looked at once more.
+    retried: BTreeSet<Gfid>,
     /// Objects that only the target has.
     pub gone: BTreeSet<Gfid>,
     /// Names that the source lost: the object, the directory that they were in, the name.
@@ -161,7 +163,10 @@ impl Cx {
 
     /// Whether no operation has changed the object since the target was in sync.
     pub fn is_unchanged(&self, gfid: Gfid) -> bool {
-        self.absence.changed.as_ref().is_some_and(|changed| !changed.contains(&gfid))
+        match &self.absence.changed {
+            Some(changed) => !changed.contains(&gfid),
+            None => self.absence.is_journaled && !self.planned(gfid) && !self.plan.items.contains_key(&gfid),
+        }
     }
 
     pub fn note_damaged(&self, gfid: Gfid) {
@@ -217,6 +222,11 @@ impl Cx {
         } else {
             self.counts().left_out = true;
         }
+    }
+
+    pub fn is_first_retry(&self, gfid: Gfid) -> bool {
+        let mut state = self.state();
+        state.retried.len() >= OBJECTS_MAX || state.retried.insert(gfid)
     }
 
     /// Once all else is equal: nothing may lie in it any more.

@@ -99,6 +99,8 @@ pub(crate) struct Absence {
     pub is_restart: bool,
     /// The objects that have changed in it, if that is known.
     pub changed: Option<BTreeSet<Gfid>>,
+    /// The plan has all that has changed in it, since it comes from both journals.
+    pub is_journaled: bool,
     /// The last operation that the journals covered when the heal began.
     pub last_seq: u64,
 }

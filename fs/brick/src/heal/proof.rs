@@ -6,6 +6,8 @@ use super::judge::{Candidate, Integrity, Permit, Standing, judge};
 use super::loss::{Loss, refuse};
 use super::seals::{self, inspect, inspect_fully, integrity};
 use super::wire::Side;
+use crate::checksums::INVALID_SUM;
+use crate::checksums::calls::{BlockCall, Report};
 use crate::store::seals::{Digests, Evidence, FIRST_VERSION, Retention, Seal, SealCall, SealReturn, name_hash};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 use std::ops::Range;
@@ -149,6 +151,11 @@ pub(super) async fn verify_size(cx: &Cx, source: &mut ObjectInfo, target: &Objec
 pub(super) async fn excuse_unreadable(cx: &Cx) {
     let is_readable = async |side, gfid| match cx.stat(side, gfid).await {
         Ok(Some(object)) if object.attr.kind == FileKind::Dir => seals::sum_of_names(cx, side, gfid).await.is_ok(),
+        // Its checksums may be in a file of their own.
+        Ok(Some(object)) if object.attr.kind == FileKind::File => match cx.wire.call(side, BlockCall::Check(0..1).encode(gfid)).await {
+            Ok(answer) => Report::decode(&answer).is_none_or(|report| report.blocks.iter().all(|block| block.stored != INVALID_SUM)),
+            Err(error) => error != Errno::EIO,
+        },
         found => found.is_ok(),
     };
     let failed: Vec<_> = lock(cx.refused()).iter().filter(|(_, error)| **error == Errno::EIO).map(|(gfid, _)| *gfid).collect();

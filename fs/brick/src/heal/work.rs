@@ -360,7 +360,12 @@ async fn heal_pair(cx: &Cx, gfid: Gfid, source: Option<ObjectInfo>, target: Opti
     if source.attr.kind == FileKind::Dir {
         limit_touched(cx).await?;
     }
-    cx.set_aside(gfid, heal_object(cx, source, target, &item).await)
+    let result = heal_object(cx, source, target, &item).await;
+    // If damage and not a user has taken it away meanwhile, no later round brings it up.
+    if result == Err(Errno::ENOENT) && cx.is_first_retry(gfid) {
+        cx.look_at(gfid, true);
+    }
+    cx.set_aside(gfid, result)
 }
 
 async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectInfo>, item: &HealItem) -> Result<(), Errno> {

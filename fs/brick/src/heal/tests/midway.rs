@@ -81,3 +81,24 @@ fn damage_in_the_middle_of_a_heal_is_never_sealed_as_right() {
         }
     }
 }
+
+#[test]
+fn a_directory_that_leaves_the_index_in_the_middle_of_a_heal_is_healed_all_the_same() {
+    let (parent, mode, uid, gid) = (Gfid::ROOT, 0o700, 0, 0);
+    let new = Fop::Create { parent: OBJECT, name: "new".into(), gfid: Gfid([2; 16]), mode, uid, gid, open: false };
+    for at in 0.. {
+        let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let [mut source, mut target] = temp.each_ref().map(dir_store);
+        for store in [&mut source, &mut target] {
+            store.enable();
+            apply(store, 2, &Fop::MkDir { parent, name: "it".into(), gfid: OBJECT, mode, uid, gid });
+        }
+        apply(&mut source, 3, &new);
+        let place = source.path().join(format!(".brickraft/index/01/01/{OBJECT}.dir"));
+        let is_damaged = heal(&mut source, &mut target, at, || std::fs::remove_file(&place).expect("unlink"));
+        assert!(target.path().join("it/new").exists(), "call {at}");
+        if !is_damaged {
+            return assert!(at > 2, "the heal has compared nothing");
+        }
+    }
+}

@@ -28,6 +28,8 @@ use std::time::Duration;
 pub const FREEZE_MAX: Duration = Duration::from_secs(10);
 /// After a freeze in which the brick's sync did not end, the next one waits for that sync, or this long if no answer arrives.
 const FREEZE_BACKOFF: Duration = Duration::from_secs(60);
+/// The state of a heal that has not begun.
+const WAITING: &str = "waiting";
 
 /// How far a join is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,8 +121,9 @@ impl Joins {
         self.running.iter_mut().for_each(|j| objects.iter().for_each(|gfid| j.changes.note_whole(*gfid)));
     }
 
+    /// The reports of earlier failures end, so that whoever has asked can tell how this attempt goes.
     pub fn retry_now(&mut self, now: Time) {
-        self.unhealed.values_mut().for_each(|u| u.again = now);
+        self.unhealed.values_mut().for_each(|u| (u.again, u.what) = (now, WAITING.to_owned()));
     }
 
     pub fn request_full_heal(&mut self, group: &GroupConfig) {
@@ -192,7 +195,7 @@ impl Joins {
         if partial {
             let is_restart = cx.in_sync_at_start.contains(&from);
             let changed = self.missed.get(&from).filter(|missed| is_restart || missed.is_complete()).and_then(Missed::listed);
-            let absence = Absence { is_restart, changed, last_seq: pipeline.last_seq() };
+            let absence = Absence { is_restart, changed, is_journaled: true, last_seq: pipeline.last_seq() };
             join.begin_partial(cx, &mut pipeline.heals, changes, absence);
         } else {
             // A full disk needs the removals before the cursor first, so a failed heal starts over.
@@ -299,7 +302,7 @@ impl Joins {
 
     /// The state of the heal of a brick that is out of sync.
     pub fn info(&self, cx: &Cx, lineage: &Lineage, brick: BrickId) -> HealInfo {
-        let (waits, left) = self.unhealed.get(&brick).map_or(("waiting", 0), |u| (u.what.as_str(), u.count));
+        let (waits, left) = self.unhealed.get(&brick).map_or((WAITING, 0), |u| (u.what.as_str(), u.count));
         let waits =
             if lineage.lacks_changes_of(brick) { "cannot start: it has changes that the primary lacks (volume recover)" } else { waits };
         let mut info = HealInfo { brick, state: waits.to_owned(), buckets_left: left, ..HealInfo::default() };
