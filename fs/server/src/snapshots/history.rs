@@ -133,13 +133,17 @@ impl<'a> Names<'a> {
     pub async fn open(history: History<'a>, cut: Cut) -> Res<Self> {
         let History { job, gfid } = history;
         // A restore creates a directory again under its old gfid. Its names are not those of the earlier one.
-        let versions = history.records(cut..Cut::LIVE).await?.into_iter().filter(|(_, object)| object.label.born < cut);
+        let versions = Vec::from_iter(history.records(cut..Cut::LIVE).await?.into_iter().filter(|(_, object)| object.label.born < cut));
+        // A directory of names need not exist. Only a lookup notices that the disk has lost it.
+        for (version, _) in &versions {
+            job.find(version.dir(), version.name(Part::Names)).await?;
+        }
         let label = except(Errno::ENOENT, job.view(|view| view.label(gfid)))?;
         if label.is_none() {
             job.confirm_absent(gfid).await?;
         }
         let live = label.filter(|label| label.born < cut).map(|_| (Cut::LIVE, gfid));
-        Ok(Self { job, sources: versions.map(|(version, _)| (version.cut, version.names_dir())).chain(live).collect() })
+        Ok(Self { job, sources: versions.iter().map(|(version, _)| (version.cut, version.names_dir())).chain(live).collect() })
     }
 
     /// What a name stood for, and the source that says so.

@@ -11,7 +11,11 @@ use std::collections::BTreeSet;
 /// Adds markers. Unless they are deleted ones, either changes are held and the core is drained, or the group has no buckets yet.
 pub(super) async fn add(job: &Job, markers: &[(Cut, Marker)], state: MarkerState) -> Res {
     let label = ProjectId::ROOT.snapshots().label();
-    let mut batch = Vec::from_iter((!job.exists(MARKERS).await?).then(|| (mkdir(Gfid::FAR, MARKERS_NAME.into(), MARKERS), label.clone())));
+    let mut batch = Vec::new();
+    if !job.exists(MARKERS).await? {
+        job.confirm_absent(MARKERS).await?;
+        batch.push((mkdir(Gfid::FAR, MARKERS_NAME.into(), MARKERS), label.clone()));
+    }
     for (cut, marker) in markers {
         job.add_record(&mut batch, (MARKERS, &cut_name(*cut)), &postcard::to_allocvec(marker).expect("plain data"), &label).await?;
         if let Some((Fop::Symlink { uid, .. }, _)) = batch.last_mut() {

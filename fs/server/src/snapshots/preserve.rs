@@ -32,6 +32,7 @@ impl BrickServer {
 
     /// Waits until the core may have operation `op` of `session`. It must get it without another wait in between.
     pub(crate) async fn preserve(self: &Rc<Self>, admission: &Admission, (session, op): (u64, u64), change: Change<'_>) -> Res {
+        let (index_version, mut failed_at) = (|| self.snapshot_view(|view| view.index_version()), None);
         while changes(change.0) {
             if *self.snapshots.is_held.borrow() {
                 let _ = Box::pin(self.snapshots.is_held.subscribe().wait_for(|is_held| !is_held)).await;
@@ -49,7 +50,11 @@ impl BrickServer {
                 return Err(ReplicaError::Busy);
             }
             let Some(round) = Round::plan(self, session, &[change])? else { break };
-            Box::pin(round.run()).await?;
+            let before = index_version();
+            // A trim may remove a directory in between. If none has, damage has taken it.
+            if except(Errno::ENOENT, Box::pin(round.run()).await)?.is_none() && failed_at.replace(before) == Some(index_version()) {
+                return Err(error(Errno::EIO));
+            }
         }
         Ok(())
     }
@@ -157,8 +162,7 @@ impl Round {
             let results: Vec<Res> = futures_util::stream::iter(saves).buffer_unordered(OBJECTS_MAX).collect().await;
             results.into_iter().collect::<Res>().map(|()| self.finish())
         });
-        // A trim has removed a directory in between.
-        except(Errno::ENOENT, save.await.unwrap_or(Err(ReplicaError::Busy)))?.ok_or(ReplicaError::Busy)
+        save.await.unwrap_or(Err(ReplicaError::Busy))
     }
 
     fn finish(&self) {

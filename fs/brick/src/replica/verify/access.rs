@@ -56,6 +56,11 @@ pub fn damaged_blocks(cx: &mut Cx, fop: &Fop, data: &[u8]) -> Option<FileBlocks>
     }
 }
 
+/// Whether the disk fails to read a file's checksum header or its companion.
+pub fn has_unreadable_checksums(cx: &mut Cx, gfid: Gfid) -> bool {
+    cx.store.sums().is_some_and(|sums| sums.header(gfid).and_then(|_| sums.read_companion(gfid, 0, 1)) == Err(Errno::EIO))
+}
+
 /// Executes a query. A mover's questions about content are verified as a heal's are.
 pub fn query(cx: &mut Cx, fop: &Fop) -> FopResult {
     let call = match *fop {
@@ -104,9 +109,9 @@ fn is_too_long(cx: &mut Cx, &Attr { gfid, size, .. }: &Attr) -> bool {
         && cx.checksums.wrong_size(&mut cx.store, gfid).is_some_and(|recorded| recorded < size)
 }
 
-/// The blocks that must be repaired before a lookup can give this answer. A listing leaves such attributes out.
+/// The blocks that must be repaired before a lookup or a `GetAttr` can give this answer. A listing leaves such attributes out.
 pub fn damaged_entry(cx: &mut Cx, fop: &Fop, result: &FopResult) -> Option<FileBlocks> {
-    let (Fop::Lookup { .. }, Ok(Reply::Attr(attr))) = (fop, result) else { return None };
+    let (Fop::Lookup { .. } | Fop::GetAttr { .. }, Ok(Reply::Attr(attr))) = (fop, result) else { return None };
     is_too_long(cx, attr).then_some((attr.gfid, 0..1))
 }
 

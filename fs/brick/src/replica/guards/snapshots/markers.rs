@@ -18,6 +18,8 @@ pub struct Markers {
     kept: BTreeSet<Cut>,
     /// The same by the projects that they cover; `None`: all.
     by_project: BTreeSet<(Option<ProjectId>, Cut)>,
+    /// One of them could not be read.
+    has_unreadable: bool,
 }
 
 fn scopes(marker: &Marker) -> impl Iterator<Item = Option<ProjectId>> {
@@ -30,11 +32,14 @@ impl Markers {
         list_cuts(cx, MARKERS)?.into_iter().try_for_each(|cut| markers.reload(cx, cut)).map(|()| markers)
     }
 
-    /// The markers that contradict their seals, and their directory if it has lost or gained one.
+    /// The markers that contradict their seals, and their directory if it is lost, has wrong names, or has an unreadable marker.
     pub(super) fn damaged(&self, cx: &mut Cx) -> Vec<Gfid> {
+        if self.all.is_empty() && (cx.has_wrong_names(Gfid::FAR) || cx.store.heal_lost(MARKERS, false) == Ok(true)) {
+            return vec![Gfid::FAR, MARKERS];
+        }
         let has_wrong_names = cx.store.seals().is_some_and(|seals| seals.check_names(MARKERS) == NameCheck::Wrong);
         let links = self.all.values().map(|(link, ..)| *link).filter(|link| cx.has_broken_seal(*link, false));
-        links.chain(has_wrong_names.then_some(MARKERS)).collect()
+        links.chain((has_wrong_names || self.has_unreadable).then_some(MARKERS)).collect()
     }
 
     /// This disk has applied a change.
@@ -54,6 +59,7 @@ impl Markers {
         let value = record::read(|fop| cx.store.query(fop), MARKERS, &cut_name(cut));
         // Saving too much is safe, so a damaged marker covers the whole volume.
         let marker = value.ok().flatten().and_then(|value| postcard::from_bytes(&value).ok()).unwrap_or_else(|| {
+            self.has_unreadable = true;
             cx.note_damage(format!("the marker of snapshot number {} is damaged", cut.0));
             Marker { name: format!("damaged-{}", cut.0), ..Marker::default() }
         });

@@ -58,7 +58,7 @@ impl SnapshotView<'_> {
 
     /// Whether a bucket's directories of versions, or their parent, have lost a name on all copies in sync. What is missing would look unchanged.
     pub fn has_lost_versions(&mut self, bucket: Bucket) -> Result<bool, Errno> {
-        if self.cx.awaits_second_copy() && self.cx.has_wrong_names(Gfid::FAR) {
+        if self.primary.repairs.undecided.contains(Gfid::FAR) || (self.cx.group.in_sync.len() == 1 && self.cx.has_wrong_names(Gfid::FAR)) {
             return Ok(true);
         }
         let (cuts, undecided) = (self.primary.guards.snapshots.index.cuts(self.cx, bucket)?, &self.primary.repairs.undecided);

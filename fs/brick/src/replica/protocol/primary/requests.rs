@@ -14,7 +14,7 @@ use crate::replica::protocol::{order::Mode::Exclusive, sessions::Known};
 use crate::replica::recovery::lineage::Lineage;
 use crate::replica::verify::{access, confirm::Resume, undecided::is_misnamed};
 use crate::replica::{ClientRequest, Cx, LocalCopy, RepOp, ReplicaError};
-use crate::store::{DataDone, DataOp, seals::SealCall};
+use crate::store::{DataDone, DataOp};
 use crate::touches::{is_change, named_objects};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, TimeSpec};
@@ -381,7 +381,8 @@ impl Primary {
         cx.take_broken_seals();
         let mut result = objects(cx, &r).unwrap_or_else(|| access::query(cx, &r.fop));
         // A second brick confirms a lookup. Without one the seal has to.
-        let checks_names = cx.awaits_second_copy() && matches!(r.fop, Fop::Lookup { .. });
+        let is_unconfirmed = cx.awaits_second_copy() || (cx.group.in_sync.len() == 1 && result == Err(Errno::ENOENT));
+        let checks_names = is_unconfirmed && matches!(r.fop, Fop::Lookup { .. });
         let mut broken = broken_entries(cx, &r.fop, checks_names);
         broken.extend((broken.is_empty() && cx.group.in_sync.len() == 1 && is_misnamed(&r.fop, &result)).then_some(Gfid::FAR));
         if self.repairs_first(cx, &r, broken) || self.compares_first(cx, &r, &result) {
@@ -422,9 +423,8 @@ impl Primary {
 
     /// A query has met damage. It runs once more after a repair.
     fn repair_for(&mut self, cx: &mut Cx, r: ClientRequest, was_tried: bool, blocks: FileBlocks) {
-        let header = was_tried.then(|| cx.store.seals().map(|seals| seals.execute(&SealCall::RecordedSize { gfid: blocks.0 }))).flatten();
-        if header == Some(Err(Errno::EIO)) {
-            // The disk cannot read the checksums, so it is another brick's turn.
+        if was_tried && access::has_unreadable_checksums(cx, blocks.0) {
+            // It is another brick's turn.
             self.answer_query(cx, r, true, Err(Errno::EIO), Bytes::new())
         } else if was_tried {
             cx.refuse(&r, ReplicaError::Errno(Errno::EIO))
