@@ -6,9 +6,9 @@ use brickraft_copy::ranges::RangeSet;
 use brickraft_copy::wire::{self, Side, Window, Wire};
 use brickraft_copy::{Copier, Purpose};
 use brickraft_driver::sync::Mutex;
-use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, if_any};
 use brickraft_vocabulary::translator::Translator;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::PoisonError;
 use std::task::Poll;
@@ -38,13 +38,22 @@ pub(super) enum Target {
     Unknown,
 }
 
-/// See the module's text. An object that is gone at the source is skipped: the removal of its names follows. A round
-/// that has met a damaged file fails with `EIO`, so that the source's other copies are not removed.
+/// See the module's text. A round that has met a damaged file fails with `EIO`, so that the source's other copies are not removed.
 pub(super) struct Content<'a, V> {
     pub(super) transport: Transport<'a, V>,
     wire: Wire,
     copier: Copier,
-    round: Option<Pin<Box<dyn Future<Output = Result<Vec<Gfid>, Errno>> + Send>>>,
+    round: Option<Pin<Box<dyn Future<Output = Result<Missed, Errno>> + Send>>>,
+    /// The objects that were gone at the source. The removal of their names follows, unless its disk has lost them.
+    pub(super) skipped: BTreeSet<Gfid>,
+}
+
+/// What a round has not copied.
+#[derive(Default)]
+struct Missed {
+    /// Files that do not match their signatures.
+    damaged: Vec<Gfid>,
+    gone: Vec<Gfid>,
 }
 
 impl<'a, V: Translator> Content<'a, V> {
@@ -52,7 +61,7 @@ impl<'a, V: Translator> Content<'a, V> {
     pub(super) fn new(from: &'a V, to: &'a V, renamed: BTreeMap<Gfid, Gfid>) -> Self {
         let wire = Wire::with_window(2 * SMALL_MAX);
         let (transport, copier) = (Transport::new(wire.clone(), from, to, renamed), Copier::new(wire.clone(), Side::Local, Purpose::Move));
-        Self { transport, wire, copier, round: None }
+        Self { transport, wire, copier, round: None, skipped: BTreeSet::new() }
     }
 
     pub(super) fn bytes_sent(&self) -> u64 {
@@ -65,6 +74,7 @@ impl<'a, V: Translator> Content<'a, V> {
 
     pub(super) fn begin(&mut self, round: Round, target: Target) {
         self.transport.begin_round();
+        self.skipped.retain(|gfid| round.get(gfid).is_none_or(|ranges| ranges.to_vec() != RangeSet::whole().to_vec()));
         self.round = (!round.is_empty()).then(|| Box::pin(copy_round(self.wire.clone(), self.copier.clone(), round, target)) as _);
     }
 
@@ -74,15 +84,15 @@ impl<'a, V: Translator> Content<'a, V> {
         let Poll::Ready(result) = self.wire.run(round.as_mut()) else { return self.transport.step().map(|()| true) };
         self.round = None;
         self.transport.finish_round();
-        let damaged = result?;
+        let Missed { damaged, gone } = result?;
+        self.skipped.extend(gone);
         damaged.iter().for_each(|gfid| self.transport.report_damage(*gfid));
         if damaged.is_empty() { Ok(false) } else { Err(Errno::EIO) }
     }
 }
 
-/// Returns the files that do not match their signatures.
-async fn copy_round(wire: Wire, copier: Copier, round: Round, target: Target) -> Result<Vec<Gfid>, Errno> {
-    let damaged = &Mutex::new(Vec::new());
+async fn copy_round(wire: Wire, copier: Copier, round: Round, target: Target) -> Result<Missed, Errno> {
+    let missed = &Mutex::new(Missed::default());
     let (wire, copier, large) = (&wire, &copier, Mutex::new(Vec::new()));
     let copy = |source: ObjectInfo, ranges: RangeSet| async move {
         let mismatch = match target {
@@ -93,12 +103,12 @@ async fn copy_round(wire: Wire, copier: Copier, round: Round, target: Target) ->
                 if ranges.is_empty() && source.attr.size == found.attr.size { None } else { copier.verify(&source.attr).await? }
             }
         };
-        damaged.lock().unwrap_or_else(PoisonError::into_inner).extend(mismatch.map(|_| source.attr.gfid));
+        missed.lock().unwrap_or_else(PoisonError::into_inner).damaged.extend(mismatch.map(|_| source.attr.gfid));
         Ok(())
     };
     let copy_if_small = |(gfid, ranges): (Gfid, RangeSet)| {
         let large = &large;
-        unless_gone(async move {
+        unless_gone(missed, gfid, async move {
             let source = stat(wire, Side::Local, gfid).await?;
             if source.attr.kind == FileKind::File && source.attr.size > SMALL_BYTES && !ranges.is_empty() {
                 large.lock().unwrap_or_else(PoisonError::into_inner).push((source, ranges));
@@ -109,14 +119,18 @@ async fn copy_round(wire: Wire, copier: Copier, round: Round, target: Target) ->
     };
     Window::run_all(SMALL_MAX, round.into_iter().map(copy_if_small)).await?;
     let large = std::mem::take(&mut *large.lock().unwrap_or_else(PoisonError::into_inner));
-    Window::run_all(LARGE_MAX, large.into_iter().map(|(source, ranges)| unless_gone(copy(source, ranges)))).await?;
-    Ok(std::mem::take(&mut *damaged.lock().unwrap_or_else(PoisonError::into_inner)))
+    Window::run_all(LARGE_MAX, large.into_iter().map(|(source, ranges)| unless_gone(missed, source.attr.gfid, copy(source, ranges))))
+        .await?;
+    Ok(std::mem::take(&mut *missed.lock().unwrap_or_else(PoisonError::into_inner)))
 }
 
 async fn stat(wire: &Wire, side: Side, gfid: Gfid) -> Result<ObjectInfo, Errno> {
     wire::stats(wire.call(side, HealCall::Stat { gfids: vec![gfid] }).await?)?.pop().flatten().ok_or(wire::PROTOCOL)
 }
 
-async fn unless_gone(copy: impl Future<Output = Result<(), Errno>>) -> Result<(), Errno> {
-    copy.await.or_else(|e| if e == Errno::ENOENT { Ok(()) } else { Err(e) })
+async fn unless_gone(missed: &Mutex<Missed>, gfid: Gfid, copy: impl Future<Output = Result<(), Errno>>) -> Result<(), Errno> {
+    if if_any(copy.await)?.is_none() {
+        missed.lock().unwrap_or_else(PoisonError::into_inner).gone.push(gfid);
+    }
+    Ok(())
 }

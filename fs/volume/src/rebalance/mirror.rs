@@ -94,6 +94,11 @@ impl<'a, V: Translator> Mirror<'a, V> {
         self.to.order_of(Gfid::ROOT) == self.life
     }
 
+    /// Whether the target has an object that the source did not find when it was to be copied.
+    pub(super) fn has_unfilled(&self) -> Result<bool, Errno> {
+        Ok(find_all(self.to, self.content.skipped.iter().map(|&gfid| Fop::GetAttr { gfid }))?.iter().any(Option::is_some))
+    }
+
     /// Creates the next batch of names. False: the scan has reached its end.
     pub(super) fn scan_batch(&mut self) -> Result<bool, Errno> {
         if self.scan.is_done() {
@@ -172,6 +177,7 @@ impl<'a, V: Translator> Mirror<'a, V> {
         for gfid in self.tree.remove_parked()? {
             self.blank.remove(&gfid);
             self.dirty.remove(&gfid);
+            self.content.skipped.remove(&gfid);
             self.content.transport.forget(gfid);
         }
         Ok(())

@@ -162,6 +162,9 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             tracing::warn!(gfid, group = moving.from, "an object cannot move, because not all of its names were found");
             return Ok(Piece::Waits(UNNAMED));
         }
+        if mirror.has_unfilled()? {
+            return Err(Errno::ESTALE.into());
+        }
         Ok(Piece::Moved(Replica { copied: mirror.copied(), in_use: mirror.in_use, tops: mirror.tree.tops }))
     }
 
