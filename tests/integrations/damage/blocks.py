@@ -1,8 +1,11 @@
 """Damage to the metadata blocks of an ext4 or XFS image. Each round starts from the same saved cluster, so block numbers stay valid."""
 
+import hashlib
+import os
 import pickle
 import re
 import signal
+from contextlib import suppress
 from pathlib import Path
 from typing import Iterator
 
@@ -12,7 +15,7 @@ from damages import variants
 from model import Model
 from scenarios import LEVELS, Case
 from specimens import FEATURES
-from targets import SHARED
+from targets import SHARED, walk
 from testbed import BLOCK_BYTES, PEER, VICTIM, Testbed, disk, image
 
 FSCK = {"ext4": ["e2fsck", "-fy"], "xfs": ["xfs_repair", "-f"]}
@@ -79,17 +82,36 @@ def save_cluster(program: str, work: Path, saved: Path, file_system: str) -> Ite
             yield from (Case(file_system, f"{kind}/{number}", part, damage) for part in ["fsck", "no-fsck"])
 
 
+def is_first_with_its_effect(bed: Testbed, saved: Path, case: Case, options: list[str]) -> bool:
+    """Many cases leave the same disk, as fsck does after any damage to a bitmap. One of them stands for the others."""
+    bed.attach(VICTIM, "ro", *options, check=False)
+    effect: list[object] = []
+    if os.path.ismount(disk(VICTIM)):
+        # Without fsck the damage is still there, and may show only at a write.
+        effect.append(case.label if case.part == "no-fsck" else None)
+        for path, it in walk(disk(VICTIM)).items():
+            inode = it.inode.st_mode, it.inode.st_uid, it.inode.st_gid, it.inode.st_nlink, it.inode.st_rdev
+            effect.append((path, inode, it.is_directory or it.inode.st_mtime_ns, it.attributes, hashlib.sha1(it.content).digest()))
+        bed.detach(VICTIM)
+    first = saved / f"effect-{hashlib.sha1(repr(effect).encode()).hexdigest()}"
+    with suppress(FileExistsError):
+        first.symlink_to(f"{case.label}:{case.part}:{case.damage}")
+    return os.readlink(first) == f"{case.label}:{case.part}:{case.damage}"
+
+
 def damage_block(program: str, work: Path, saved: Path, case: Case) -> Iterator[Case | Violation]:
     bed, number = Testbed(program, work, COPIES), int(case.label.split("/")[1])
     bed.run("cp", "-a", *(saved / path.name for path in STATE), "/run")
     with open(image(VICTIM), "r+b") as file:
         file.seek(number * BLOCK_BYTES)
         file.write(damaged_blocks(saved, number)[case.damage])
-    yield case
     if case.part == "fsck":
         bed.run(*FSCK[case.feature], image(VICTIM), check=False)
     # Other rounds have mounted copies of the same images.
     options = ["nouuid"] if case.feature == "xfs" else []
+    if not is_first_with_its_effect(bed, saved, case, options):
+        return
+    yield case
     bed.attach(PEER, *options)
     bed.attach(VICTIM, *options, check=False)
     checks = Checks(bed, pickle.loads((saved / "record").read_bytes()), {SHARED}, is_decidable=True)

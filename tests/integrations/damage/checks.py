@@ -13,13 +13,15 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Iterator, NamedTuple
 
 from cluster import VOLUME
+from damages import remove
 from model import Model
-from specimens import change, differences
+from specimens import UNAVAILABLE, change, differences
 from targets import SHARED, objects, walk
-from testbed import MOUNT, VICTIM, Testbed, Unmountable, directory
+from testbed import MOUNT, VICTIM, Testbed, Unmountable, directory, disk
 
 USES = ["read", "list", "change", "heal", "scrub", "rebalance"]
 AT_FIRST = "at first"
+FAR = f"{2:032x}"
 Copy = dict[str, dict[str, object]]
 
 
@@ -55,12 +57,14 @@ class Checks:
         self.good = {brick: read_copy(brick) for brick in bed.bricks(0) if brick != bed.victim}
         # Specimens whose content is unknown, because a change has failed.
         self.unknown: set[str] = set()
-        # What the first read of a volume with one copy has found. It counts unless the scrub reports its specimen.
+        # What the first use has found where no copy may win, although no brick was away. It counts unless the scrub reports its specimen.
         self.pending: list[Violation] = []
         # Specimens whose damage a block checksum must catch.
         self.with_bad_data: set[str] = set()
         # Specimens in which the damage has hit the only copy of a note, which was written while the other bricks were away.
         self.only_copies: set[str] = set()
+        # A directory of the brick was renamed, and the names in it still count as hard links.
+        self.has_stray_links = False
 
     def allows_eio(self, owner: str) -> bool:
         # The listing of the root and all snapshots depend on the names in far/, which the specimens share.
@@ -70,6 +74,7 @@ class Checks:
     def read(self, when: str, skipped: frozenset[str] = frozenset(), reported: frozenset[str] = frozenset(), lists: bool = False) -> Iterator[Violation]:
         """Where no copy wins, the `reported` specimens may have the primary's attributes and names. Their data must not be wrong."""
         trees = [it for it in self.model.expected() if it[0] not in skipped | self.unknown]
+        is_brick_away = not set(self.bed.copies) <= set(self.bed.servers)
         with self.bed.mounted(), ThreadPoolExecutor(8) as pool:
             results = [(owner, pool.submit(list, differences(top, tree, self.allows_eio(owner), lists))) for owner, top, tree in trees]
             for owner, result in results:
@@ -78,12 +83,12 @@ class Checks:
                 # Without a seal, only a scrub compares all attributes.
                 is_excused |= not self.is_sealed and when == AT_FIRST and bool({owner, SHARED} & self.damaged)
                 found = [it for it in result.result() if not is_excused or is_wrong_data(*it)]
-                if when == AT_FIRST and {owner, SHARED} & self.damaged:
+                if self.has_stray_links or (when == AT_FIRST and {owner, SHARED} & self.damaged):
                     # A link count is right only once the file's other directories are repaired.
                     found = [it for it in found if not it[1].startswith("links ")]
                 for kind, detail in found:
                     violation = Violation(owner, kind, f"{when}, {detail}")
-                    if when == AT_FIRST and not self.good and self.allows_eio(owner) and (owner not in self.with_bad_data or not is_wrong_data(kind, detail)):
+                    if when == AT_FIRST and not is_brick_away and self.allows_eio(owner) and (owner not in self.with_bad_data or not is_wrong_data(kind, detail)):
                         self.pending.append(violation)
                     else:
                         yield violation
@@ -97,8 +102,11 @@ class Checks:
                         change(like, like)
                 except OSError as error:
                     self.unknown.add(name)
-                    if not (self.allows_eio(name) and error.errno == errno.EIO):
-                        yield Violation(name, "error", f"a change: {error.strerror}")
+                    violation = Violation(name, "error", f"a change: {error.strerror}")
+                    if self.allows_eio(name) and not self.good and error.errno in (errno.ENOENT, errno.ESTALE):
+                        self.pending.append(violation)
+                    elif not (self.allows_eio(name) and error.errno in UNAVAILABLE):
+                        yield violation
 
     def job(self, command: str, *words: str) -> Iterator[Violation]:
         done = self.bed.attempt("volume", command, VOLUME, *words, "--wait")
@@ -136,8 +144,11 @@ class Checks:
             print(f"  the repair is not checked, since status reports: {', '.join(sorted(findings))}", flush=True)
             return frozenset([SHARED, *self.model.labels.buckets.values()])
         text = str(status).replace("-", "")
+        # The top of each specimen is named in far/, and the root has lost its name with it.
+        if not self.good and FAR in text:
+            return frozenset([SHARED, *self.damaged])
         if "more, which are named" in text and not self.is_decidable:
-            return frozenset(self.damaged)
+            return frozenset(self.damaged | ({SHARED} if not self.good else set()))
         return frozenset(owner for gfid, (owner, _) in self.model.labels.known.items() if owner != SHARED and (gfid in text or owner in text))
 
     def compare_copies(self, has_changed: bool, reported: frozenset[str]) -> Iterator[Violation]:
@@ -160,6 +171,9 @@ class Checks:
         bed = self.bed
         self.boot_absent()
         yield from self.job("scrub")
+        if "lost+found" in str(bed.status()):
+            # As it advises. Until then the files there count as hard links.
+            remove(*(disk(VICTIM) / "lost+found").iterdir())
         if self.is_decidable and SHARED not in self.damaged:
             bed.settle()
             if not bed.is_in_sync():

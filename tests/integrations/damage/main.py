@@ -1,6 +1,7 @@
 """Damages one copy of a volume in every way that it can enumerate, and checks that nothing is lost. Needs root.
 
 sample, pairs, full   damage to what a walk of a brick finds; see plans.py. `full` takes weeks without filters
+replays               the same, for faults that were found in one scenario
 blocks                damage to each used metadata block of an ext4 and an XFS image, with and without fsck
 power-cuts            power cuts under load, without damage
 upgrade               the same while a volume of the --released program is upgraded
@@ -52,6 +53,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--list", action="store_true", help="only print the cases")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rounds", type=int, help="at most so many for each level or file system")
+    parser.add_argument("--skip", type=int, default=0, help="leave out the first so many for each level or file system")
     parser.add_argument("--shuffle", action="store_true", help="with --rounds: a random choice of the rounds")
     parser.add_argument("--jobs", type=int, default=1, help="rounds that run at once")
     parser.add_argument("--released", type=os.path.abspath, help="the program of release 0.4.0")
@@ -110,7 +112,7 @@ class Tester:
         if self.args.shuffle:
             rounds = random.sample(rounds := list(rounds), len(rounds))
         with ThreadPoolExecutor(self.args.jobs) as pool:
-            list(pool.map(lambda arguments: run_round(*arguments), list(rounds)[: self.args.rounds]))
+            list(pool.map(lambda arguments: run_round(*arguments), list(rounds)[self.args.skip :][: self.args.rounds]))
 
     def report(self, kind: str, violations: list[Violation], *replay: str) -> None:
         """Counts one case. Its line has the first violation of each kind."""
@@ -163,8 +165,12 @@ class Tester:
 
     def damage_block(self, saved: Path, case: Case) -> None:
         flags = [f"--target={case.target}", f"--damage={case.damage}"]
-        _, violations = self.run(" ".join(flags), damage_block, saved, case)
-        self.report(f"{case.target.split('/')[0]}:{case.part}", violations, "blocks", f"--saved={saved.parent}", *flags)
+        applied, violations = self.run(" ".join(flags), damage_block, saved, case)
+        kind = f"{case.target.split('/')[0]}:{case.part}"
+        if applied or violations:
+            self.report(kind, violations, "blocks", f"--saved={saved.parent}", *flags)
+        else:
+            self.counts[kind]["same disk as another case"] += 1
 
     def power_cuts(self) -> None:
         def run_round(seed: int, done: int) -> None:

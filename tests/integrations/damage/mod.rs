@@ -17,6 +17,12 @@ fn a_sample_of_each_kind_of_damage_loses_nothing() {
 
 #[test]
 #[ignore = "needs soak"]
+fn no_fault_that_the_enumeration_has_found_returns() {
+    run_tester(&["replays", "--jobs=4"]);
+}
+
+#[test]
+#[ignore = "needs soak"]
 fn no_damage_to_one_copy_loses_anything() {
     run_tester(&["pairs", "--jobs=4"]);
 }

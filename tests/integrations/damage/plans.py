@@ -34,6 +34,22 @@ LISTED = [Case(feature, "it", *damage) for feature in ["small", "large"] for dam
 # A snapshot must not take a lost version for an unchanged object.
 LISTED += [Case("snapshot", "far/ID.ID/1/it", "entry", "remove"), Case("directory", "it/empty", "size", "flip")]
 LISTINGS = [Scenario("primary", moment, "list", 2, LEVELS[0]) for moment in ["dirty", "stopped"]]
+# Faults that need their scenario, which `pairs` may not choose for them.
+REPLAYS = {
+    ("primary", "dirty", "list", 1): ["pointer it text swap", "snapshot far/ID.ID entry remove", "directory far/top.ID entry remove"],
+    ("primary", "clean", "change", 1): ["snapshot far/ID.ID entry remove"],
+    ("primary", "stopped", "change", 1): ["snapshot index/XX/XX/ID.dir text flip", "snapshot far/ID.ID entry flip"],
+    ("primary", "power-cut", "list", 3): ["large sums/XX/it inode unreadable"],
+    ("primary", "dirty", "read", 2): ["snapshot far/ID.ID/1/top.names entry remove"],
+    ("primary", "dirty", "change", 3): ["brick index/XX entry flip"],
+    ("primary", "stopped", "read", 2): ["brick far names zero", "brick sums/XX inode unreadable"],
+    ("primary", "power-cut", "read", 2): ["brick far entry flip", "brick far/snapshots trusted.brickraft.gfid remove"],
+    ("secondary", "clean", "list", 3): ["brick far entry remove"],
+    ("survivor", "stopped", "list", 2): ["large it size flip"],
+    ("survivor", "stopped", "heal", 2): ["directory it inode zero"],
+    ("returning", "power-cut", "heal", 2): ["small it inode unreadable"],
+    ("returning", "power-cut", "read", 3): ["brick root trusted.brickraft.gfid zero"],
+}
 
 
 def cover(items: list[T], traits: Callable[[T], Iterable[Hashable]]) -> list[T]:
@@ -61,8 +77,12 @@ def full(scenarios: list[Scenario], cases: list[Case]) -> Plan:
 
 
 def pairs(scenarios: list[Scenario], cases: list[Case]) -> Plan:
-    """Each case of a specimen meets each pair of values of a scenario. A case that needs its own round meets one scenario."""
-    yield from full(cover(scenarios, lambda it: itertools.combinations(enumerate(it), 2)), [it for it in cases if it.feature != SHARED])
+    """Each case of a specimen meets each pair of values of a scenario. A case that needs its own round meets one scenario.
+
+    The newest level has the pairs without the level, so an older one only has to meet each other value.
+    """
+    chosen = cover(scenarios, lambda it: itertools.combinations(enumerate(it), 2 if it.level == LEVELS[0] else 1))
+    yield from full(chosen, [it for it in cases if it.feature != SHARED])
     for case in cases:
         if case.feature == SHARED and (possible := [it for it in scenarios if it.admits(case)]):
             yield random.choice(possible), [case]
@@ -82,4 +102,10 @@ def sample(scenarios: list[Scenario], cases: list[Case]) -> Plan:
         yield from batches(scenario, [case for case in own if case in LISTED])
 
 
-PLANS = {plan.__name__: plan for plan in [sample, pairs, full]}
+def replays(scenarios: list[Scenario], cases: list[Case]) -> Plan:
+    for scenario in scenarios:
+        wanted = REPLAYS.get(scenario[:-1], []) if scenario.level == LEVELS[0] else []
+        yield from batches(scenario, [case for case in cases if " ".join(case) in wanted])
+
+
+PLANS = {plan.__name__: plan for plan in [sample, replays, pairs, full]}

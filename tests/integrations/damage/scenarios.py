@@ -28,6 +28,8 @@ LEVELS = [5, 4]
 SEALED_LEVEL = 5
 # Without a seal or a majority, nothing tells such a name from one that the other copy has lost.
 FORGED_NAMES = [("entry", "flip"), ("entry", "revert"), ("names", "revert"), ("names-and-inode", "revert"), ("text", "swap")]
+# These take the specimens' notes with them.
+REMOVALS = [("far/top.ID", "entry", "remove"), ("far/top.ID", "names", "zero"), ("far", "entry", "remove"), ("far", "entry", "flip"), ("far", "names", "zero")]
 
 
 class Case(NamedTuple):
@@ -64,10 +66,12 @@ class Scenario(NamedTuple):
         if self.is_alone and self.moment in ("stopped", "power-cut") and case.part.endswith("inode") and case.damage == "revert":
             # After a restart, only another copy can show that a valid inode is an older one.
             return self.copies > 1 and self.use in ("heal", "rebalance") and self.level >= SEALED_LEVEL
-        if self.level < SEALED_LEVEL and self.copies < 3 and case[2:] in FORGED_NAMES:
+        # A secondary that takes over leads without the old primary.
+        voters = 1 if self.is_alone else self.copies - (self[:2] == ("secondary", "takeover"))
+        if self.level < SEALED_LEVEL and voters < 3 and case[2:] in FORGED_NAMES:
             return False
         # Without seals or a second copy, only data can be verified.
-        return case.part == "data" or case.damage == "none" or self.level >= SEALED_LEVEL or not self.is_alone
+        return case.part == "data" or case.damage == "none" or self.level >= SEALED_LEVEL or voters > 1
 
 
 SCENARIOS = [
@@ -207,6 +211,7 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
         damaged.add(SHARED)
     checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=(is_sealed := scenario.level >= SEALED_LEVEL), is_sealed=is_sealed)
     checks.with_bad_data = {owner for case, owner in owners.items() if case.part in ("data", "size")}
+    checks.has_stray_links = any(case.feature == SHARED and case[2:] == ("entry", "flip") for case in cases)
     with run.moment():
         targets = run.targets()
         for case, owner in owners.items():
@@ -214,8 +219,8 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
                 yield case
             elif (target := targets.get((owner, case.label))) and (case.part, case.damage) in target.actions():
                 target.apply(case.part, case.damage)
-                if scenario.role == "survivor" and case.label == "far/top.ID" and case[2:] in [("entry", "remove"), ("names", "zero")]:
-                    checks.only_copies.add(owner)
+                if scenario.role == "survivor" and case[1:] in REMOVALS:
+                    checks.only_copies |= set(run.model.features) if owner == SHARED else {owner}
                 yield case
         if run.unreadable:
             run.break_inode_checksums()

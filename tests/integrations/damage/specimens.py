@@ -16,6 +16,8 @@ from testbed import HEAD_BYTES
 Tree = dict[tuple[str, str], object]
 # Directories beside the specimens: one in the other replica group, and one with a quota.
 ELSEWHERE, PROJECT = "elsewhere", "project"
+# ENOTCONN: the only brick in sync has lost its identity, and is offline. EUCLEAN: the head of a striped file is short.
+UNAVAILABLE = (errno.EIO, errno.ENOTCONN, errno.EUCLEAN)
 
 
 def write(path: Path, length: int, offset: int = 0) -> None:
@@ -133,7 +135,10 @@ def change(path: Path, like: Path) -> None:
     if like.is_dir():
         write(path / "later", 0)
     elif like.is_file():
-        write(path, 10, 50)
+        # Without O_CREAT, which would replace a lost file by a new one.
+        with open(path, "r+b") as file:
+            file.seek(50)
+            file.write(b"0123456789")
     else:
         return os.lchown(path, -1, 9)
     os.setxattr(path, "user.later", b"1")
@@ -175,9 +180,11 @@ def differences(top: Path, expected: Tree, allows_eio: bool, lists: bool = False
     for name in list(dict.fromkeys(name for name, _ in expected))[:: 1 if lists else -1]:
         for (_, what), found in describe(top, name, descends=False).items():
             if isinstance(found, OSError):
-                if not (allows_eio and found.errno == errno.EIO):
+                if not (allows_eio and found.errno in UNAVAILABLE):
                     yield "missing" if found.errno == errno.ENOENT else "error", f"{what} of {name}: {found.strerror}"
             elif found != (right := expected.get((name, what))):
                 if isinstance(found, dict) and isinstance(right, dict):
                     found, right = dict(found.items() - right.items()), dict(right.items() - found.items())
+                elif isinstance(found, list) and isinstance(right, list):
+                    found, right = sorted({*found} - {*right}), sorted({*right} - {*found})
                 yield "wrong", f"{what} of {name}: {found!s:.50}, not {right!s:.50}"

@@ -71,8 +71,8 @@ def walk(brick: Path) -> Listing:
 
 
 def objects(listing: Listing) -> Listing:
-    """The entries that are replicated. Intents are left out, since they are removed in the background."""
-    return {path: it for path, it in listing.items() if not re.match(r"\.brickraft(?!/far)|\.brickraft/far/intents/", path)}
+    """The entries that are replicated. Intents and the gate are left out, since they change in the background."""
+    return {path: it for path, it in listing.items() if not re.match(r"\.brickraft(?!/far)|\.brickraft/far/(intents/|gate$)", path)}
 
 
 class Labels:

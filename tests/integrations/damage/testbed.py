@@ -105,7 +105,7 @@ class Testbed(Cluster):
 
     def settle(self) -> None:
         deadline = time.monotonic() + REJOIN_SECONDS
-        self.wait_for("the bricks", lambda: self.is_in_sync() or time.monotonic() > deadline, 0.3)
+        self.wait_for("the bricks", lambda: self.is_in_sync() or time.monotonic() > deadline, 0.5)
 
     def wait_for_checkpoint(self) -> None:
         self.wait_for("a checkpoint", lambda: not json.loads(self.volume("heal", "info", "--json"))["groups"][0]["dirty_buckets"], 1)
@@ -151,7 +151,8 @@ class Testbed(Cluster):
             raise Unmountable("the volume cannot be mounted")
         yield process
         self.run("umount", "--no-canonicalize", MOUNT)
-        process.wait(self.patience)
+        if process.wait(self.patience):
+            raise Failure(f"the mount has exited with {process.returncode}")
 
 
 class Unmountable(Failure):
