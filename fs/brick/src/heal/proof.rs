@@ -45,6 +45,8 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
     let unmet = ours.recorded().digests.filter(|_| ours.is_broken());
     if unmet.is_some() {
         cx.note_damaged(gfid);
+    }
+    if ours.is_damaged() {
         // The listing may predate the damage. A repair based on it would change nothing, and the damage would be replicated.
         *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
     }
