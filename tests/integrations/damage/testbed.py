@@ -151,7 +151,8 @@ class Testbed(Cluster):
             raise Unmountable("the volume cannot be mounted")
         yield process
         self.run("umount", "--no-canonicalize", MOUNT)
-        if process.wait(self.patience):
+        # A power cut kills it.
+        if process.wait(self.patience) not in (0, -signal.SIGKILL):
             raise Failure(f"the mount has exited with {process.returncode}")
 
 
