@@ -20,7 +20,7 @@ pub use object::attr_differs;
 use calls::{HealCall, HealResult};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
-use wire::{Side, Wire};
+use wire::{Part, Side, Wire};
 
 /// What the copy is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +65,8 @@ pub struct Copier {
     counts: Arc<Counts>,
     /// Collects the ranges that the source cannot read, instead of failing.
     skipped: Option<Arc<Mutex<ranges::RangeSet>>>,
+    /// See [`Self::guarded_by`].
+    guard: Option<Arc<dyn Fn() -> Part<'static> + Send + Sync>>,
 }
 
 impl Copier {
@@ -72,7 +74,13 @@ impl Copier {
     #[must_use]
     pub fn new(wire: Wire, source: Side, purpose: Purpose) -> Self {
         let target = if source == Side::Local { Side::Remote } else { Side::Local };
-        Self { wire, source, target, purpose, counts: Arc::default(), skipped: None }
+        Self { wire, source, target, purpose, counts: Arc::default(), skipped: None, guard: None }
+    }
+
+    /// A clone that changes the target only while `guard` succeeds. That runs before each change, and so after the reads that led to it.
+    #[must_use]
+    pub fn guarded_by(&self, guard: impl Fn() -> Part<'static> + Send + Sync + 'static) -> Self {
+        Self { guard: Some(Arc::new(guard)), ..self.clone() }
     }
 
     /// What it has done so far.
@@ -86,6 +94,9 @@ impl Copier {
     }
 
     async fn tell(&self, call: HealCall) -> HealResult {
+        if let Some(guard) = self.guard.as_ref().filter(|_| !call.is_query()) {
+            guard().await?;
+        }
         self.wire.call(self.target, call).await
     }
 }

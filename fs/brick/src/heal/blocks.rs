@@ -5,7 +5,6 @@ use super::cx::Cx;
 use super::judge::{Candidate, Integrity, Permit, Standing, Verdict, judge};
 use super::loss::Loss;
 use super::proof::{hold_briefly, hold_range};
-use super::seals::inspect;
 use super::task::{Task, Work};
 use super::wire::{PROTOCOL, Side, Wire};
 use crate::checksums::calls::{BlockCall, Fix, Patch, Report, WINDOW_BLOCKS};
@@ -313,11 +312,6 @@ pub(super) async fn copy_file(
         copies.fix(0, Fix::Resize(recorded)).await?;
     } else if wrong_size.is_some() && cx.loss != Loss::Ignore && target.is_none_or(|target| target.attr.size != size) {
         cx.state().unconfirmed_sizes.insert(gfid);
-    }
-    // A lost inode write, and not a user, may have changed the size since the seal was verified.
-    if size != source.attr.size && inspect(cx, cx.source, gfid, false).await?.has_lost_write && cx.is_first_retry(gfid) {
-        cx.look_at(gfid, true);
-        return Ok(());
     }
     if wrong_size.is_some() || size != source.attr.size {
         ranges.push((source.attr.size.min(wrong_size.unwrap_or(size)), u64::MAX));

@@ -5,6 +5,7 @@ use super::healer::{Absence, ChangedNames, Direction, HealPlan, Progress};
 use super::judge::Permit;
 use super::leg::Span;
 use super::loss::{Loss, Restored};
+use super::seals::inspect;
 use super::wire::{self, Side, Wire};
 use crate::store::seals::Evidence;
 use brickraft_copy::{Copier, Counts, Purpose};
@@ -111,6 +112,20 @@ impl Cx {
     /// Overwrites the target.
     pub const fn copier(&self, _: Permit) -> &Copier {
         &self.copier
+    }
+
+    /// A clone whose copier stops, and leaves the object to another attempt, once the source loses an inode write of it.
+    /// The end that a file loses in that way would be copied as a hole.
+    pub fn until_write_is_lost(&self, gfid: Gfid) -> Self {
+        async fn check(cx: Arc<Cx>, gfid: Gfid) -> Result<(), Errno> {
+            if inspect(&cx, cx.source, gfid, false).await?.has_lost_write {
+                cx.look_at(gfid, true);
+                return Err(Errno::ESTALE);
+            }
+            Ok(())
+        }
+        let cx = Arc::new(self.clone());
+        Self { copier: self.copier.guarded_by(move || Box::pin(check(Arc::clone(&cx), gfid))), ..self.clone() }
     }
 
     /// Overwrites the source.
@@ -226,7 +241,9 @@ impl Cx {
 
     pub fn is_first_retry(&self, gfid: Gfid) -> bool {
         let mut state = self.state();
-        state.retried.len() >= OBJECTS_MAX || state.retried.insert(gfid)
+        let has_room = state.retried.len() < OBJECTS_MAX;
+        self.counts().left_out |= !has_room;
+        has_room && state.retried.insert(gfid)
     }
 
     /// Once all else is equal: nothing may lie in it any more.

@@ -36,12 +36,19 @@ async fn has_lost_write(cx: &Cx, ours: &Evidence, theirs: &Evidence) -> Result<b
         && (ours.has_lost_write || seals::call(cx, cx.source, SealCall::HasApplied { seq }).await? == Some(SealReturn::Answer(true))))
 }
 
+/// Whether the source has lost an inode write that the target cannot give back. A copy of it would pass for right.
+pub(super) async fn has_irreparable_lost_write(cx: &Cx, gfid: Gfid) -> Result<bool, Errno> {
+    let (ours, theirs) = (inspect(cx, cx.source, gfid, false).await?, inspect(cx, cx.target, gfid, false).await?);
+    Ok(cx.loss != Loss::Ignore && ours.has_lost_write && theirs.recorded().version <= ours.recorded().version)
+}
+
 /// Repairs the source's attributes if the target has the recorded ones, or a later version that the source has lost.
 pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Evidence, target: Option<&ObjectInfo>) -> Result<Proof, Errno> {
     let gfid = source.attr.gfid;
     // The inode of a small file also has its checksums, so an overwrite can be lost with it.
     let content = |o: &ObjectInfo| (o.attr.kind == FileKind::File).then_some((o.attr.size, o.attr.mtime));
-    let key = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum, content(o));
+    let attributes = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum);
+    let key = |o: &ObjectInfo| (attributes(o), content(o));
     let unmet = ours.recorded().digests.filter(|_| ours.is_broken());
     if unmet.is_some() {
         cx.note_damaged(gfid);
@@ -49,6 +56,10 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
     if ours.is_damaged() {
         // The listing may predate the damage. A repair based on it would change nothing, and the damage would be replicated.
         *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
+    }
+    if ours.seal.is_none() && cx.is_unchanged(gfid) && target.is_some_and(|target| attributes(target) != attributes(source)) {
+        // Nothing tells damage from a change just before the crash.
+        let _ = seals::save(cx, cx.target, gfid, &format!("<gfid:{gfid}> (attributes only)"), Retention::Temporary, 0..0).await;
     }
     let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
     let alone = judge(&[candidate(&ours, Standing::Source)]).filter(|_| !target.is_some_and(may_be_newer)).map(Permit::from);

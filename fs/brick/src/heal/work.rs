@@ -9,8 +9,8 @@ use super::healer::HealItem;
 use super::leg::{Leg, Span};
 use super::loss::{Loss, distrust_leftover, hold_nameless, note_nameless, restore};
 use super::proof::{
-    Proof, excuse_unreadable, hold_if_cut, hold_if_newer, mark_both_unreadable, pass_on_damage, pass_on_imbalance, remove_unknown_names,
-    verify_size, verify_source,
+    Proof, excuse_unreadable, has_irreparable_lost_write, hold_if_cut, hold_if_newer, hold_range, mark_both_unreadable, pass_on_damage,
+    pass_on_imbalance, remove_unknown_names, verify_size, verify_source,
 };
 use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
@@ -390,7 +390,9 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
             cx.copier(permit).copy_attributes(&source, target.as_ref(), false).await?;
         }
     } else if let Some(permit) = permit {
-        let mut ranges = item.data.clone();
+        let is_outdated = found.has_lost_write && has_irreparable_lost_write(cx, gfid).await?;
+        let (cx, mut ranges) =
+            (&if found.seal.is_none() || found.has_lost_write { cx.clone() } else { cx.until_write_is_lost(gfid) }, item.data.clone());
         if let Some(target) = &target {
             verify_size(cx, &mut source, target).await?;
             // No journal lists an end that the target has lost, and it must not become a hole.
@@ -398,11 +400,14 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
                 ranges.push((target.attr.size, source.attr.size));
                 join_ranges(&mut ranges, usize::MAX);
             }
+            if is_outdated && target.attr.kind == FileKind::File {
+                hold_range(cx, gfid, 0..target.attr.size).await?;
+            }
             hold_if_cut(cx, (&source.attr, &found), &target.attr, &item.data).await?;
             hold_if_newer(cx, &source.attr, &target.attr, &item.data).await;
         }
         copy_verified(cx, permit, &source, target.as_ref(), &ranges).await?;
-        if cx.state().unconfirmed_sizes.remove(&gfid) {
+        if cx.state().unconfirmed_sizes.remove(&gfid) || is_outdated {
             return mark_both_unreadable(cx, gfid).await;
         }
     }

@@ -7,7 +7,7 @@
 //!
 //! A copy that nobody came to name is known by the gfid of its pointer ([`mark`]): the next mover takes it away.
 
-use super::content::{Content, Copied, Target};
+use super::content::{Content, Target};
 use super::each::Batch;
 use super::listing::{dir_pages, has_intents};
 use super::pace::Pace;
@@ -169,13 +169,12 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         for pair in some {
             by_group.entry(table.group_of(pair.new.bucket())).or_default().push(pair);
         }
-        let mut done = Copied::default();
+        let (mut bytes, mut unfilled) = (0, BTreeSet::new());
         for (to, pairs) in &by_group {
-            let copied = self.copy_some(from, *to, pairs)?;
-            (done.files, done.bytes) = (done.files + copied.files, done.bytes + copied.bytes);
+            bytes += self.copy_some(from, *to, pairs, &mut unfilled)?;
         }
         let named = match self.set_gate(from, table, Some(span)) {
-            Ok(()) => self.name_some(dir, from, some, tail),
+            Ok(()) => self.name_some(dir, from, some, tail, unfilled),
             // A mount of 0.2.0 has locked something in the directory.
             Err(Trouble::Refused(Errno::EBUSY)) => Ok(BTreeSet::new()),
             Err(e) => Err(e),
@@ -189,13 +188,13 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             changes.send()?;
         }
         self.note(|_, rebalance| {
-            (rebalance.files, rebalance.bytes) = (rebalance.files + named.len() as u64, rebalance.bytes + done.bytes);
+            (rebalance.files, rebalance.bytes) = (rebalance.files + named.len() as u64, rebalance.bytes + bytes);
         })?;
         Ok((some.len() - named.len()) as u64)
     }
 
-    /// Makes copies at a group, which are durable then.
-    fn copy_some(&self, from: usize, to: usize, pairs: &[&Pair]) -> Result<Copied, Trouble> {
+    /// Makes copies at a group, which are durable then, and returns their bytes. Adds the files that the source did not find to `unfilled`.
+    fn copy_some(&self, from: usize, to: usize, pairs: &[&Pair], unfilled: &mut BTreeSet<Gfid>) -> Result<u64, Trouble> {
         let (old, new, pace) = (self.group(from)?, self.groups.get(to)?, Pace::new(self.ledger));
         let (mut changes, life) = (Batch::new(new), new.order_of(Gfid::ROOT));
         for Pair { old: attr, new, pointer, .. } in pairs {
@@ -217,21 +216,28 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         new.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
         // Another primary may lack what was not synced.
         if new.order_of(Gfid::ROOT) == life {
-            Ok(Copied { files: pairs.len() as u64, bytes: content.bytes_sent() })
+            unfilled.append(&mut content.skipped);
+            Ok(content.bytes_sent())
         } else {
             Err(Errno::ESTALE.into())
         }
     }
 
-    /// Gives the names to those copies whose files nobody uses or has changed; which. The bucket is closed.
-    fn name_some(&self, dir: Gfid, from: usize, some: &[Pair], mut tail: Tail<'_, V>) -> Result<BTreeSet<Gfid>, Trouble> {
+    /// Gives the names to those copies whose files nobody uses or has changed, and which are not `excluded`; which. The bucket is closed.
+    fn name_some(
+        &self,
+        dir: Gfid,
+        from: usize,
+        some: &[Pair],
+        mut tail: Tail<'_, V>,
+        mut excluded: BTreeSet<Gfid>,
+    ) -> Result<BTreeSet<Gfid>, Trouble> {
         let home = self.group(from)?;
-        let mut in_use = BTreeSet::new();
-        let last = match tail.read(|change| in_use.extend(if let Change::Object(gfid, _) = change { Some(gfid) } else { None })) {
+        let last = match tail.read(|change| excluded.extend(if let Change::Object(gfid, _) = change { Some(gfid) } else { None })) {
             Err(Errno::ESTALE) => return Ok(BTreeSet::new()),
             last => last?,
         };
-        in_use.extend(last.in_use.open);
+        excluded.extend(last.in_use.open);
         if last.more_open || has_intents(home, Span { first: dir.bucket().0, last: dir.bucket().0 })? {
             return Ok(BTreeSet::new());
         }
@@ -242,7 +248,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let Some(Ok((Reply::Attr(of_dir), _))) = now.next() else { return Ok(BTreeSet::new()) };
         let is_same = |(pair, now): &(&Pair, _)| {
             let Ok((Reply::Attr(attr), _)) = now else { return false };
-            (attr.gfid, attr.nlink) == (pair.old.gfid, 1) && !in_use.contains(&attr.gfid) && is_unstriped(home, attr.gfid)
+            (attr.gfid, attr.nlink) == (pair.old.gfid, 1) && !excluded.contains(&attr.gfid) && is_unstriped(home, attr.gfid)
         };
         let free: Vec<&Pair> = some.iter().zip(now).filter(is_same).map(|(pair, _)| pair).collect();
         if free.is_empty() {

@@ -1,5 +1,6 @@
 //! Volumes that grow and shrink while mounts use them, and movers that die at every step.
 
+mod damage;
 mod streaming;
 
 use super::{Ledger, Mover, Rebalance, RebalanceState, Trouble};

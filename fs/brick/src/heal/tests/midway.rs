@@ -4,7 +4,7 @@ use super::stores::dir_store;
 use super::*;
 use crate::heal::wire::Side;
 use crate::store::seals::{SealCall, SealReturn, SealStore, Stamp};
-use crate::store::{BrickStore, DirStore, OpCtx};
+use crate::store::{BrickStore, DirStore, OpCtx, XATTR_GFID};
 use brickraft_vocabulary::fop::{Fop, SetAttr, TimeSpec};
 use rustix::fs::{Mode, XattrFlags};
 use std::path::Path;
@@ -99,6 +99,44 @@ fn a_directory_that_leaves_the_index_in_the_middle_of_a_heal_is_healed_all_the_s
         assert!(target.path().join("it/new").exists(), "call {at}");
         if !is_damaged {
             return assert!(at > 2, "the heal has compared nothing");
+        }
+    }
+}
+
+#[test]
+fn an_end_that_is_lost_with_an_inode_write_is_never_copied_as_a_hole() {
+    const HALF: usize = 3 << 19;
+    let (parent, gfid, mode, uid, gid) = (Gfid::ROOT, OBJECT, 0o700, 0, 0);
+    let create = Fop::Create { parent, name: "it".into(), gfid, mode, uid, gid, open: false };
+    let chmod = |mode| Fop::SetAttr { gfid, set: SetAttr { mode: Some(mode), ..SetAttr::default() } };
+    // A target that has missed the lost write cannot give it back.
+    for has_seen in [true, false] {
+        for at in 0.. {
+            let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+            let [mut source, mut target] = temp.each_ref().map(dir_store);
+            let (path, mut record) = (source.path().join("it"), [0; 128]);
+            let mut len = 0;
+            for (store, grows) in [(&mut target, has_seen), (&mut source, true)] {
+                store.enable();
+                apply(store, 2, &create);
+                std::fs::write(store.path().join("it"), vec![1; HALF]).expect("write");
+                len = rustix::fs::getxattr(store.path().join("it"), XATTR_GFID, &mut record).expect("getxattr");
+                if grows {
+                    std::fs::write(store.path().join("it"), vec![1; 2 * HALF]).expect("write");
+                    apply(store, 3, &chmod(0o600));
+                }
+            }
+            let revert = || {
+                std::fs::File::options().write(true).open(&path).and_then(|file| file.set_len(HALF as u64)).expect("truncate");
+                rustix::fs::chmod(&path, Mode::RWXU).expect("chmod");
+                rustix::fs::setxattr(&path, XATTR_GFID, &record[..len], XattrFlags::empty()).expect("setxattr");
+            };
+            if !heal(&mut source, &mut target, at, revert) {
+                assert!(at > 2, "the heal has compared nothing");
+                break;
+            }
+            let is_right = std::fs::read(target.path().join("it")).expect("read") == vec![1; 2 * HALF];
+            assert!(is_right || !(has_seen || is_verified(&mut target)), "{has_seen}, call {at}");
         }
     }
 }
