@@ -158,8 +158,22 @@ impl Daemon {
         let _ = self.child.wait();
     }
 
+    /// With `STOP`, returns once no thread runs: the others go on until the one that gets the signal is scheduled.
     pub fn signal(&self, signal: &str) {
         let _ = output(&mut command(["kill", &format!("-{signal}"), &self.pid().to_string()]));
+        if signal == "STOP" {
+            self.wait_until_stopped();
+        }
+    }
+
+    pub fn wait_until_stopped(&self) {
+        let is_running = |task: std::fs::DirEntry| {
+            let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
+            // A thread that waits for a frozen disk stops before it runs again.
+            stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['R', 'S']))
+        };
+        let tasks = || std::fs::read_dir(format!("/proc/{}/task", self.pid())).into_iter().flatten().flatten();
+        wait_for("the daemon has stopped", Duration::from_secs(60), || (!tasks().any(is_running)).then_some(()));
     }
 
     /// SIGTERM, then waits for the end; true when the daemon ended well.

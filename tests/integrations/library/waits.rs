@@ -75,6 +75,7 @@ fn close_returns_while_the_servers_hang_and_the_changes_arrive_later() {
         let servers = rustix::process::Pid::from_raw(dev.daemon.pid().try_into()?).expect("a pid");
         // Without a child process, which would leave time to send the deferred write.
         rustix::process::kill_process(servers, rustix::process::Signal::STOP)?;
+        dev.daemon.wait_until_stopped();
         let (done, ended) = mpsc::channel();
         std::thread::spawn(move || {
             drop(start(cancelled.close()));
