@@ -1,7 +1,7 @@
 //! `volume status`, `heal` and `scrub`.
 
 use super::snapshot;
-use super::wait::until_over;
+use super::wait::{StuckBricks, is_disk_error, until_over};
 use crate::Context_;
 use crate::mistyped::did_you_mean;
 use crate::print::table;
@@ -10,6 +10,7 @@ use anyhow::{Result, anyhow, bail};
 use brickraft_fs::replica::{BrickId, Conflict, GroupInfo, HealInfo};
 use brickraft_management::protocol::{Ask, HealReport, VolumeStatusReport};
 use serde_json::Value;
+use std::cell::OnceCell;
 use std::time::Duration;
 
 pub(super) fn status(c: &Context_, name: Option<&String>) -> Result<()> {
@@ -89,20 +90,26 @@ fn diverged(c: &Context_, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Stays until all copies are in sync and none is being compared, and shows them then. It fails if a disk's errors prevent that.
+/// Stays until all copies are in sync and none is being compared, and shows them then. It fails if that needs an operator.
 fn follow(c: &Context_, report: HealReport) -> Result<()> {
     let (what, ask) = (format!("heal {}", report.name), Ask::VolumeHealInfo { name: report.name.clone() });
-    let report = until_over(c, &what, (&ask, report), |r| unfinished(r).filter(|_| blocked_by_disk(r).is_none()))?;
-    if let Some(heal) = blocked_by_disk(&report) {
-        let (name, brick) = (&report.name, brick_name(&report, heal.brick));
-        bail!("volume heal: {name}: {brick} stays out of sync: {}. Run fsck on the disk that has the errors, or replace it", heal.state);
+    let (stuck, obstacle) = (StuckBricks::default(), OnceCell::new());
+    let is_blocked = |r: &HealReport| blocked_by_disk(r).or_else(|| stuck.find(c, &r.name)).map(|why| obstacle.set(why)).is_some();
+    let report = until_over(c, &what, (&ask, report), |r| unfinished(r).filter(|_| !is_blocked(r)))?;
+    if let Some(why) = obstacle.get() {
+        bail!("volume heal: {}: {why}", report.name);
     }
     c.print.show(&report, heal_text);
     Ok(())
 }
 
-fn blocked_by_disk(r: &HealReport) -> Option<&HealInfo> {
-    r.groups.iter().flat_map(|g| &g.heals).find(|heal| heal.state.contains("(Input/output error)"))
+fn blocked_by_disk(r: &HealReport) -> Option<String> {
+    let heal = r.groups.iter().flat_map(|g| &g.heals).find(|heal| is_disk_error(&heal.state))?;
+    Some(format!(
+        "{} stays out of sync: {}. Run fsck on the disk that has the errors, or replace it",
+        brick_name(r, heal.brick),
+        heal.state
+    ))
 }
 
 /// How far the brick is that will take the longest.

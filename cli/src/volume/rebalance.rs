@@ -1,7 +1,7 @@
 //! `volume rebalance`, and how far a `remove-brick` is.
 
 use super::simple;
-use super::wait::until_over;
+use super::wait::{StuckBricks, until_over};
 use crate::Context_;
 use crate::mistyped::did_you_mean;
 use crate::print::table;
@@ -10,7 +10,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use brickraft_fs::volume::rebalance::{Rebalance, RebalanceState, UNREADABLE_FILE};
 use brickraft_management::protocol::{Ask, RebalanceReport};
 use serde_json::Value;
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::time::{Duration, Instant};
 
 /// `--wait` fails once damage has blocked a rebalance for this long, which includes a second attempt.
@@ -58,15 +58,18 @@ pub(super) fn status(c: &Context_, name: &str, wait: bool) -> Result<()> {
     let ask = Ask::VolumeRebalanceStatus { name: name.to_owned() };
     let mut report: RebalanceReport = c.ask(&ask).map_err(|e| anyhow!("volume rebalance: {name}: failed: {e}"))?;
     if wait {
-        let progress = Cell::new((0, Instant::now()));
+        let (progress, stuck, obstacle) = (Cell::new((0, Instant::now())), StuckBricks::default(), OnceCell::new());
         let is_blocked = |r: &Rebalance| {
             progress.update(|last| if last.0 == r.buckets && r.why.is_some() { last } else { (r.buckets, Instant::now()) });
-            r.why.as_deref() == Some(UNREADABLE_FILE) && progress.get().1.elapsed() > BLOCKED_MAX
+            let why = r.why.as_deref().filter(|_| progress.get().1.elapsed() > BLOCKED_MAX);
+            let why = why.and_then(|why| if why == UNREADABLE_FILE { Some(why.to_owned()) } else { stuck.find(c, name) });
+            why.map(|why| obstacle.set(why)).is_some()
         };
         let unfinished = |report: &RebalanceReport| unfinished(&report.rebalance).filter(|_| !is_blocked(&report.rebalance));
         report = until_over(c, &format!("rebalance {name}"), (&ask, report), unfinished)?;
-        let is_running = report.rebalance.state == RebalanceState::Running;
-        ensure!(!is_running, "volume rebalance: {name}: blocked: {UNREADABLE_FILE}. It then continues by itself");
+        if let Some(why) = obstacle.get() {
+            bail!("volume rebalance: {name}: blocked: {why}. It then continues by itself");
+        }
         let is_complete = report.rebalance.state == RebalanceState::Completed;
         ensure!(is_complete, "volume rebalance: {name}: stopped before completion; `start` resumes it");
     }

@@ -3,21 +3,52 @@
 use crate::Context_;
 use crate::progress::{Progress, Reading};
 use anyhow::{Result, bail};
-use brickraft_management::protocol::Ask;
+use brickraft_fs::replica::Conflict;
+use brickraft_management::protocol::{Ask, BrickStatus, VolumeStatusReport};
 use clap::Args;
 use serde::de::DeserializeOwned;
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 /// Between two questions.
 pub(super) const PAUSE: Duration = Duration::from_millis(500);
 /// For so long there may be no answer: a server starts again, or a group gets another primary.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// For so long a brick may need an operator, who may just have repaired it.
+const STUCK_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Wait {
     /// Wait for completion and show progress; Ctrl-C leaves the operation running
     #[arg(long)]
     pub(super) wait: bool,
+}
+
+pub(super) fn is_disk_error(text: &str) -> bool {
+    text.contains("Input/output error")
+}
+
+/// Watches a volume for a brick that stays out of sync until an operator acts.
+#[derive(Default)]
+pub(super) struct StuckBricks {
+    since: Cell<Option<Instant>>,
+}
+
+impl StuckBricks {
+    /// Names such a brick and the remedy, once the calls of [`STUCK_MAX`] have all found one.
+    pub(super) fn find(&self, c: &Context_, volume: &str) -> Option<String> {
+        let describe = |BrickStatus { name, online, error, conflict, .. }: &BrickStatus| match (conflict, error) {
+            (Some(Conflict::Diverged), _) => Some(format!("{name} has diverged. Run `brickraft volume recover {volume}`")),
+            (_, Some(why)) if !online && is_disk_error(why) => {
+                Some(format!("{name} cannot start: {why}. Run fsck on its disk, or replace it"))
+            }
+            _ => None,
+        };
+        let volumes: Vec<VolumeStatusReport> = c.ask(&Ask::VolumeStatus { name: Some(volume.to_owned()) }).unwrap_or_default();
+        let found = volumes.iter().flat_map(|volume| &volume.bricks).find_map(describe);
+        self.since.update(|since| found.as_ref().map(|_| since.unwrap_or_else(Instant::now)));
+        found.filter(|_| self.since.get().is_some_and(|since| since.elapsed() >= STUCK_MAX))
+    }
 }
 
 /// Asks again and again, until `unfinished` finds nothing under way in a report. That report.
