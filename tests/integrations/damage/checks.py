@@ -164,7 +164,9 @@ class Checks:
                     yield Violation(owner, "spread", f"{label} {how} on a good brick")
             for path, how in changed(after, victim):
                 owner, label = self.model.labels.of(path)
-                if owner not in reported:
+                # Without a seal, the renamed directory stays as a foreign one.
+                is_stray = self.has_stray_links and not self.is_sealed and how == "is extra"
+                if owner not in reported and not is_stray:
                     yield Violation(owner, "unrepaired", f"{label} {how}")
 
     def after_use(self, use: str) -> Iterator[Violation]:

@@ -36,19 +36,24 @@ LISTED += [Case("snapshot", "far/ID.ID/1/it", "entry", "remove"), Case("director
 LISTINGS = [Scenario("primary", moment, "list", 2, LEVELS[0]) for moment in ["dirty", "stopped"]]
 # Faults that need their scenario, which `pairs` may not choose for them.
 REPLAYS = {
-    ("primary", "dirty", "list", 1): ["pointer it text swap", "snapshot far/ID.ID entry remove", "directory far/top.ID entry remove"],
-    ("primary", "clean", "change", 1): ["snapshot far/ID.ID entry remove"],
-    ("primary", "stopped", "change", 1): ["snapshot index/XX/XX/ID.dir text flip", "snapshot far/ID.ID entry flip"],
-    ("primary", "power-cut", "list", 3): ["large sums/XX/it inode unreadable"],
-    ("primary", "dirty", "read", 2): ["snapshot far/ID.ID/1/top.names entry remove"],
-    ("primary", "dirty", "change", 3): ["brick index/XX entry flip"],
-    ("primary", "stopped", "read", 2): ["brick far names zero", "brick sums/XX inode unreadable"],
-    ("primary", "power-cut", "read", 2): ["brick far entry flip", "brick far/snapshots trusted.brickraft.gfid remove"],
-    ("secondary", "clean", "list", 3): ["brick far entry remove"],
-    ("survivor", "stopped", "list", 2): ["large it size flip"],
-    ("survivor", "stopped", "heal", 2): ["directory it inode zero"],
-    ("returning", "power-cut", "heal", 2): ["small it inode unreadable"],
-    ("returning", "power-cut", "read", 3): ["brick root trusted.brickraft.gfid zero"],
+    ("primary", "dirty", "list", 1, 5): ["pointer it text swap", "snapshot far/ID.ID entry remove", "directory far/top.ID entry remove"],
+    ("primary", "clean", "change", 1, 5): ["snapshot far/ID.ID entry remove"],
+    ("primary", "stopped", "change", 1, 5): ["snapshot index/XX/XX/ID.dir text flip", "snapshot far/ID.ID entry flip"],
+    ("primary", "power-cut", "list", 3, 5): ["large sums/XX/it inode unreadable"],
+    ("primary", "dirty", "read", 2, 5): ["snapshot far/ID.ID/1/top.names entry remove"],
+    ("primary", "dirty", "change", 3, 5): ["brick index/XX entry flip"],
+    ("primary", "stopped", "read", 2, 5): ["brick far names zero", "brick sums/XX inode unreadable"],
+    ("primary", "power-cut", "read", 2, 5): ["brick far entry flip", "brick far/snapshots trusted.brickraft.gfid remove"],
+    ("secondary", "clean", "list", 3, 5): ["brick far entry remove"],
+    ("survivor", "stopped", "list", 2, 5): ["large it size flip", "striped it data truncate"],
+    ("survivor", "stopped", "heal", 2, 5): ["directory it inode zero"],
+    ("returning", "power-cut", "heal", 2, 5): ["small it inode unreadable", "brick .brickraft inode unreadable"],
+    ("returning", "power-cut", "read", 3, 5): ["brick root trusted.brickraft.gfid zero"],
+    ("survivor", "dirty", "scrub", 3, 5): ["directory it inode revert"],
+    ("primary", "power-cut", "heal", 3, 4): ["brick far/snapshots trusted.brickraft.gfid truncate"],
+    ("primary", "stopped", "read", 2, 4): ["pointer it text flip"],
+    ("primary", "stopped", "read", 3, 4): ["pointer it text flip"],
+    ("primary", "stopped", "heal", 2, 4): ["brick far/snapshots/1 trusted.brickraft.gfid flip"],
 }
 
 
@@ -104,7 +109,7 @@ def sample(scenarios: list[Scenario], cases: list[Case]) -> Plan:
 
 def replays(scenarios: list[Scenario], cases: list[Case]) -> Plan:
     for scenario in scenarios:
-        wanted = REPLAYS.get(scenario[:-1], []) if scenario.level == LEVELS[0] else []
+        wanted = REPLAYS.get(scenario, [])
         yield from batches(scenario, [case for case in cases if " ".join(case) in wanted])
 
 

@@ -135,7 +135,9 @@ class Round:
             bed.end(signal.SIGTERM, PEER if role == "survivor" else VICTIM)
         bed.wait_until_in_sync()
         assert (bed.brick_states().get(bed.victim) == "primary") == (role in ("primary", "survivor")), f"the brick is not the {role}"
-        if moment == "clean":
+        # Without seals, a brick that leads after a crash must take damage in a dirty bucket for a change.
+        may_lead = (role, moment) in [("primary", "power-cut"), ("secondary", "power-cut"), ("secondary", "takeover")]
+        if moment == "clean" or (may_lead and self.scenario.level < SEALED_LEVEL and self.scenario.copies > 1):
             bed.wait_for_checkpoint()
         elif role in ("survivor", "returning") or moment in ("power-cut", "takeover"):
             self.model.replace_notes(bed, "new")

@@ -209,6 +209,9 @@ pub trait SealStore {
     /// The files that lookups and listings have found to differ from their recorded size since the last call. A write may explain that.
     fn take_resized(&mut self) -> Vec<Gfid>;
 
+    /// Whether an object has got its gfid or its place in the index back since the last call. What was listed before may lack it.
+    fn take_restored(&mut self) -> bool;
+
     /// Whether an object contradicts its seal, or has lost a write.
     /// `is_thorough`: also if it has gained its first attribute, or lost its last name.
     fn is_broken(&mut self, gfid: Gfid, is_thorough: bool) -> bool;

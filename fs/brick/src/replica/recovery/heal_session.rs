@@ -93,11 +93,6 @@ impl Heals {
         }
     }
 
-    /// An object may have got its gfid or its place in the index back, so that listings show it again.
-    pub const fn note_restored(&mut self) {
-        self.changed_disk = true;
-    }
-
     /// Whether a session has changed this brick since the last call.
     pub fn take_changed_disk(&mut self) -> bool {
         std::mem::take(&mut self.changed_disk)

@@ -16,6 +16,11 @@ fn is_repairable(cx: &Cx, gfid: Gfid) -> bool {
     cx.group.in_sync.len() > 1 && !cx.checksums.suspects.is_lost(gfid)
 }
 
+/// Also by a brick that is away.
+fn may_become_repairable(cx: &Cx, gfid: Gfid) -> bool {
+    is_repairable(cx, gfid) || cx.awaits_second_copy()
+}
+
 /// At the primary: refuses a change that would build on damage, with `Busy` while a repair may still succeed.
 ///
 /// A write into a part of a bad block is admitted if another brick applies it too. The block stays bad here until it is repaired.
@@ -86,7 +91,7 @@ pub fn query_with_sizes(cx: &mut Cx, fop: &Fop) -> FopResult {
         if (resized.contains(&attr.gfid) || cx.checksums.suspects.is_damaged(attr.gfid))
             && let Some(recorded) = cx.checksums.wrong_size(&mut cx.store, attr.gfid)
             // The mount fails the reads of a short head, and its owner needs the actual size to accept the loss.
-            && (attr.size == 0 || is_repairable(cx, attr.gfid) || !has_chunks(cx, attr.gfid))
+            && (attr.size == 0 || may_become_repairable(cx, attr.gfid) || !has_chunks(cx, attr.gfid))
         {
             attr.size = recorded.max(attr.size);
         }
@@ -105,7 +110,7 @@ pub fn query_with_sizes(cx: &mut Cx, fop: &Fop) -> FopResult {
 /// Whether a file is longer than recorded, and another copy can tell which of the two sizes is right.
 fn is_too_long(cx: &mut Cx, &Attr { gfid, size, .. }: &Attr) -> bool {
     cx.checksums.suspects.is_damaged(gfid)
-        && (is_repairable(cx, gfid) || cx.awaits_second_copy())
+        && may_become_repairable(cx, gfid)
         && cx.checksums.wrong_size(&mut cx.store, gfid).is_some_and(|recorded| recorded < size)
 }
 

@@ -1,5 +1,6 @@
 //! Repairs one locked object: observes its copies on all bricks in sync, asks the [`judge`], and overwrites those that have lost.
 
+use super::undecided::Undecided;
 use crate::heal::copies::{CopyStep, Observation};
 use crate::heal::judge::{Verdict, judge};
 use crate::heal::{Direction, Step};
@@ -45,7 +46,10 @@ pub struct Arbitration {
     /// In the same order.
     copies: Vec<Observation>,
     reads_data: bool,
+    /// A user has confirmed its attributes and names.
     is_acknowledged: bool,
+    /// This brick's copy is a pointer that leads nowhere.
+    is_dangling: bool,
     has_merged: bool,
     actions: VecDeque<Action>,
     pub running: Option<(HealSession<CopyStep>, Option<BrickId>)>,
@@ -54,11 +58,22 @@ pub struct Arbitration {
 }
 
 impl Arbitration {
-    /// `reads_data`: the data may differ although sizes and times agree. `is_acknowledged`: a user has confirmed its attributes and names.
-    pub fn new(cx: &Cx, gfid: Gfid, reads_data: bool, is_acknowledged: bool) -> Self {
+    /// `reads_data`: the data may differ although sizes and times agree.
+    pub fn new(cx: &Cx, gfid: Gfid, reads_data: bool, known: &Undecided) -> Self {
+        let (is_acknowledged, is_dangling) = (known.is_acknowledged(gfid), known.is_dangling(gfid));
         let (bricks, (copies, actions)) = ([vec![cx.brick], cx.others()].concat(), Default::default());
-        let mut arbitration =
-            Self { gfid, bricks, copies, reads_data, is_acknowledged, has_merged: false, actions, running: None, outcome: None };
+        let mut arbitration = Self {
+            gfid,
+            bricks,
+            copies,
+            reads_data,
+            is_acknowledged,
+            is_dangling,
+            has_merged: false,
+            actions,
+            running: None,
+            outcome: None,
+        };
         arbitration.observe();
         arbitration
     }
@@ -113,6 +128,7 @@ impl Arbitration {
 
     /// `None`: the copies are observed again.
     fn plan(&mut self, cx: &mut Cx) -> Option<Outcome> {
+        self.copies[0].has_errors |= self.is_dangling;
         let may_differ = !self.all_have_the_same(|copy| copy.info.as_ref().map(|info| (info.attr.size, info.attr.mtime)));
         if may_differ && self.copies.iter().any(|copy| copy.is(FileKind::File)) && !std::mem::replace(&mut self.reads_data, true) {
             self.observe();
@@ -176,7 +192,7 @@ impl Arbitration {
         }
         let is_complete = self.bricks.len() == cx.group.members.len();
         if !is_complete && (own.evidence.is_broken() || own.has_lost_write()) {
-            return Some(if own.evidence.has_wrong_attributes() || own.has_lost_write() {
+            return Some(if own.evidence.has_wrong_attributes() || own.evidence.has_lost_write {
                 Outcome::AwaitsCopy
             } else {
                 Outcome::AwaitsNames

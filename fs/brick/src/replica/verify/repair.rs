@@ -242,7 +242,7 @@ impl Repairs {
             Stage::Waiting => {
                 *began = cx.now;
                 *stage = if let Kind::Arbitrate { gfid, reads_data } = job.kind {
-                    Stage::Arbitrating(Arbitration::new(cx, gfid, reads_data, self.undecided.is_acknowledged(gfid)))
+                    Stage::Arbitrating(Arbitration::new(cx, gfid, reads_data, &self.undecided))
                 } else {
                     probes.probe(cx, pipeline, job.peer, job.probe.clone(), Purpose::Repair);
                     Stage::Probing(None)
@@ -275,7 +275,6 @@ impl Repairs {
                         arbitration.outcome.filter(|outcome| *outcome != Outcome::Settled || !cx.has_broken_seal(objects[0], true));
                     if let (Some(seals), Some(Outcome::Intact | Outcome::Settled)) = (cx.store.seals(), outcome) {
                         seals.fingerprint(objects[0], &[]).filter(|_| cx.group.in_sync.len() > 1).inspect(|copy| seals.confirm(copy));
-                        pipeline.heals.note_restored();
                     }
                     self.undecided.record(cx, objects[0], outcome.unwrap_or(Outcome::Unverified));
                 }

@@ -49,6 +49,8 @@ pub struct Undecided {
     intact: BTreeMap<Gfid, Time>,
     /// Objects in doubt whose mode or owner a user has set since. They count as right from their next arbitration on.
     acknowledged: BTreeSet<Gfid>,
+    /// Pointers in doubt whose copy on this brick leads nowhere.
+    dangling: BTreeSet<Gfid>,
 }
 
 impl Undecided {
@@ -60,6 +62,7 @@ impl Undecided {
         if matches!(outcome, Outcome::Intact | Outcome::Settled) {
             self.objects.remove(&gfid);
             self.acknowledged.remove(&gfid);
+            self.dangling.remove(&gfid);
         } else if self.objects.insert(gfid, outcome).is_none() && self.named.len() < NAMED_MAX {
             let path = paths(cx, &[gfid]).concat();
             let what = if matches!(outcome, Outcome::Unverified | Outcome::DataInDoubt | Outcome::LacksRoom { is_readable: true }) {
@@ -100,6 +103,15 @@ impl Undecided {
 
     pub fn is_acknowledged(&self, gfid: Gfid) -> bool {
         self.acknowledged.contains(&gfid)
+    }
+
+    /// A mount removes a pointer because it leads nowhere. Returns whether that is new evidence against one of several copies.
+    pub fn note_dangling(&mut self, pointer: Gfid) -> bool {
+        self.objects.get(&pointer) == Some(&Outcome::Unreadable) && self.dangling.insert(pointer)
+    }
+
+    pub fn is_dangling(&self, gfid: Gfid) -> bool {
+        self.dangling.contains(&gfid)
     }
 
     pub fn gfids(&self) -> impl Iterator<Item = Gfid> {

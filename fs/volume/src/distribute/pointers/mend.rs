@@ -70,9 +70,11 @@ impl<V: Translator> Pointers<V> {
         }
     }
 
-    /// Whether the name still is this pointer. It waits for a rename that has locked the name.
+    /// Whether the name still is this pointer. It waits for a rename that has locked the name. A repair may have corrected its target.
     pub(crate) fn still_points(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<bool, Errno> {
-        Ok(self.router.holder(caller, at.parent, (at.parent, at.name.clone()), UNCACHED)? == Some(pointer.own))
+        let lookup = Fop::Lookup { parent: at.parent, name: at.name.clone() };
+        let found = if_any(self.router.send(caller, at.parent, (lookup, UNCACHED)))?;
+        Ok(matches!(found, Some(Reply::Pointer { pointer: own, to, .. }) if (own, to) == (pointer.own, pointer.to)))
     }
 
     pub(crate) fn mend(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {

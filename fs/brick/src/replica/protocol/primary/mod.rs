@@ -175,7 +175,7 @@ impl Primary {
         if self.scrubs.step(cx, local, &mut self.pipeline.heals, is_drained, &self.repairs) {
             moved |= self.scrubs.next_stage(cx, &mut self.pipeline, &mut self.repairs, &mut self.checkpoints);
         }
-        if self.pipeline.heals.take_changed_disk() {
+        if self.pipeline.heals.take_changed_disk() | cx.store.seals().is_some_and(|seals| seals.take_restored()) {
             cx.invalidate_gate();
             self.observe(cx, Event::Healed);
             self.confirmer.hints = Default::default();

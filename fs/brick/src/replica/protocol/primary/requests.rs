@@ -2,7 +2,7 @@
 
 use super::Primary;
 use super::appends::Retry;
-use super::seals::{broken_entries, broken_objects, find_again, may_have_lost_name};
+use super::seals::{broken_entries, broken_objects, find_again, is_unverified_pointer, may_have_lost_name};
 use crate::checksums::FileBlocks;
 use crate::replica::guards::snapshots::{names_hidden, objects, retire};
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
@@ -453,7 +453,7 @@ impl Primary {
         // The chunks of a deleted head are removed from all bricks, although this one may only have lost its other name.
         let is_deleted = matches!(&result, Ok(Reply::Head(head)) if head.is_deleted);
         let may_be_lost = is_deleted || (result == Err(Errno::ENOENT) && !self.confirmer.hints.never_existed(&r.fop));
-        let may_be_wrong = !confirmed && result.is_ok() && self.has_unverified_name(cx, &r.fop);
+        let may_be_wrong = !confirmed && result.is_ok() && (self.has_unverified_name(cx, &r.fop) || is_unverified_pointer(cx, &r, &result));
         if !confirmed && (may_be_lost || may_be_wrong) && self.confirmer.confirm(cx, &mut self.pipeline, &r) {
             return;
         }

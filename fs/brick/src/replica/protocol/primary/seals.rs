@@ -5,9 +5,9 @@ use crate::replica::guards::snapshots::names_hidden;
 use crate::replica::paths::Names;
 use crate::replica::verify::{access, confirm::Purpose, first_use::FirstUse};
 use crate::replica::{ClientRequest, Cx, ReplicaError};
-use crate::store::seals::SealCall;
+use crate::store::seals::{SealCall, SealReturn};
 use crate::touches::named_objects;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::level::FormatLevel;
@@ -59,6 +59,16 @@ pub(super) fn find_again(cx: &mut Cx, r: &ClientRequest) -> bool {
     cx.attr(gfid).is_ok() || Names::default().parent_of(cx, gfid).is_some()
 }
 
+fn has_seal(cx: &mut Cx, gfid: Gfid) -> bool {
+    let found = cx.store.seals().map(|seals| seals.execute(&SealCall::Inspect { gfid, lists: false }));
+    matches!(found, Some(Ok(SealReturn::Evidence(found))) if found.seal.is_some())
+}
+
+/// Whether a lookup has found a pointer that nothing verifies, and that its mount is about to remove if it leads nowhere.
+pub(super) fn is_unverified_pointer(cx: &mut Cx, r: &ClientRequest, result: &FopResult) -> bool {
+    matches!(*result, Ok(Reply::Pointer { pointer, .. }) if r.fence == UNCACHED && cx.group.in_sync.len() > 1 && !has_seal(cx, pointer))
+}
+
 impl Primary {
     /// Asks this brick's disk outside the order. `None`: that has met damage, which is being repaired.
     /// `checks_absence`: a failed lookup is verified by its directory's seal, as any lookup among versions is.
@@ -88,6 +98,10 @@ impl Primary {
     pub(super) fn repair_markers(&mut self, cx: &mut Cx) {
         let repairs = &mut self.repairs;
         self.guards.snapshots.damaged_markers.retain(|&gfid| {
+            // Judged alone, a copy without a seal would win.
+            if cx.awaits_second_copy() && !has_seal(cx, gfid) {
+                return true;
+            }
             if !repairs.is_suspect(gfid) && repairs.undecided.is_worth_repairing(gfid) {
                 repairs.queue_suspects(cx, &[gfid], false, None);
                 return true;
@@ -120,10 +134,22 @@ impl Primary {
         }
     }
 
+    /// Whether a mount removes a dangling pointer whose copies have tied. The other copy wins instead.
+    fn removes_good_pointer(&mut self, cx: &mut Cx, r: &ClientRequest) -> bool {
+        let (Fop::Leave { gfid, .. }, UNCACHED, 2..) = (&r.fop, r.fence, cx.group.in_sync.len()) else { return false };
+        if self.repairs.undecided.contains(*gfid)
+            && cx.attr(*gfid).is_ok_and(|attr| attr.kind == FileKind::Symlink)
+            && self.repairs.undecided.note_dangling(*gfid)
+        {
+            self.repairs.queue_suspects(cx, &[*gfid], false, None);
+        }
+        self.repairs.undecided.is_dangling(*gfid) && self.repairs.is_suspect(*gfid)
+    }
+
     /// Returns whether it has taken charge of the request.
     pub(super) fn repairs_first(&mut self, cx: &mut Cx, r: &ClientRequest, mut broken: Vec<Gfid>) -> bool {
         broken.retain(|gfid| self.repairs.undecided.is_worth_repairing(*gfid));
-        if self.repairs.undecided.forbids(&r.fop) {
+        if self.repairs.undecided.forbids(&r.fop) || self.removes_good_pointer(cx, r) {
             self.pipeline.end_request(r);
             cx.refuse(r, ReplicaError::Errno(Errno::EIO));
         } else if broken.is_empty() {

@@ -222,7 +222,7 @@ impl NewNode {
     pub fn create_in_index(&self, index: &mut Index, durability: &mut Durability, known: Option<Fixups>) -> Res<Fixups> {
         let path = leaf_path(self.gfid);
         let is_orphan = index.may_have_orphans() && sys::stat_opt(index.private(), &orphan_path(self.gfid))?.is_some();
-        if is_orphan || (index.places(self.gfid).is_ok() && index.live_dir(self.gfid).is_ok()) {
+        if is_orphan || self.is_existing_dir(index) {
             return Err(Errno::EEXIST);
         }
         let is_clustered = self.kind == FileKind::File && durability.syncs.clusters_next();
@@ -279,8 +279,11 @@ impl NewNode {
         if self.gfid.bucket() != parent.bucket() && index.make_bucket(self.gfid)? && !index.may_have_orphans() {
             return Ok(());
         }
-        let is_used = index.leaf(self.gfid).is_ok() || (index.places(self.gfid).is_ok() && index.dir(self.gfid).is_ok());
-        if is_used { Err(Errno::EEXIST) } else { Ok(()) }
+        if index.leaf(self.gfid).is_ok() || self.is_existing_dir(index) { Err(Errno::EEXIST) } else { Ok(()) }
+    }
+
+    fn is_existing_dir(&self, index: &mut Index) -> bool {
+        index.places(self.gfid).is_ok() && index.live_dir(self.gfid).is_ok()
     }
 
     /// Saves the move from `tmp`, which takes a lock of the whole file system. The place comes first, so that the sweep finds a directory

@@ -14,7 +14,7 @@ pub const LOST_AND_FOUND: &str = "lost+found";
 const NAMED_MAX: usize = 3;
 /// The levels of directories in `index`, which have no gfids. fsck may have moved any of them.
 const INDEX_DEPTH: u32 = 2;
-/// The entries of one directory in `lost+found` that are examined.
+/// The entries that are examined in a subdirectory. One of the index has only ours.
 const SEARCHED_MAX: usize = 16;
 
 /// Moves what stands under a name to `lost`, if anything does.
@@ -51,12 +51,15 @@ fn describe_found_by_fsck(index: &Index) -> Option<String> {
     })
 }
 
-/// Looks at the first entries of a directory, and of those up to `depth` below it.
+/// Looks at the first page of a directory, and at a few entries of those up to `depth` below it.
 pub fn has_objects(dir: &File, depth: u32) -> bool {
-    sys::list(dir, 0, 0).unwrap_or_default().iter().filter(|entry| !entry.name.is_empty()).take(SEARCHED_MAX).any(|entry| {
-        At::Path(dir, &entry.name).gfid().is_ok_and(|gfid| gfid.is_some())
-            || (depth > 0 && sys::open_dir(dir, &entry.name).is_ok_and(|below| has_objects(&below, depth - 1)))
-    })
+    fn search(dir: &File, entries_max: usize, depth: u32) -> bool {
+        sys::list(dir, 0, 0).unwrap_or_default().iter().filter(|entry| !entry.name.is_empty()).take(entries_max).any(|entry| {
+            At::Path(dir, &entry.name).gfid().is_ok_and(|gfid| gfid.is_some())
+                || (depth > 0 && sys::open_dir(dir, &entry.name).is_ok_and(|below| search(&below, SEARCHED_MAX, depth - 1)))
+        })
+    }
+    search(dir, usize::MAX, depth)
 }
 
 fn describe_lost(index: &Index) -> Option<String> {

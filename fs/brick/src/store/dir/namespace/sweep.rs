@@ -4,7 +4,7 @@
 //! dirty buckets. A thread searches these and changes nothing. The brick's thread checks each suspect again and puts it away. Meanwhile it
 //! serves, and checks each object before it is used. Heals wait, because they create nameless objects themselves.
 
-use super::index::{DirPlace, Index, bucket_path, open_bucket, orphan_path, parse_name, swept_path};
+use super::index::{Index, bucket_path, open_bucket, orphan_path, parse_name, swept_path};
 use super::{listing, repair};
 use crate::heal::{ChangeSet, HealPlan};
 use crate::store::BucketSet;
@@ -183,7 +183,9 @@ impl Search {
         let name = match found {
             Some(stat) if stat.st_nlink == 1 && !sys::is_dir(&stat) => gfid.to_string().into_bytes(),
             None if index.places(gfid).is_ok() && index.place(gfid).and_then(|_| index.dir(gfid)).err() == Some(Errno::ENOENT) => {
-                remove_unfinished_dir(index, gfid);
+                if has_lost_its_gfid(index, gfid) {
+                    return Ok(());
+                }
                 format!("{gfid}.dir").into_bytes()
             }
             _ => return Ok(()),
@@ -256,14 +258,14 @@ fn sweep_tmp(index: &Index) -> Res<()> {
     Ok(())
 }
 
-/// An interrupted mkdir can leave an empty directory without a gfid at the place of `gfid`. Anything else there stays.
-fn remove_unfinished_dir(index: &mut Index, gfid: Gfid) {
-    if let Ok(DirPlace::At(parent, name)) = index.place(gfid)
-        && let Ok(dir) = index.dir(parent)
-        && let Ok(path) = index.far.path(parent, &name)
-        && At::Path(&dir, &path).gfid() == Ok(None)
-    {
-        let _ = sys::rmdir(&dir, &path);
+/// Whether the place of `gfid` has a directory that the index knows by no other gfid. No interrupted change leaves that, so it is left to the
+/// repair. But an interrupted mkdir leaves an empty one without a gfid, which is removed.
+fn has_lost_its_gfid(index: &mut Index, gfid: Gfid) -> bool {
+    let Ok((dir, path)) = index.place(gfid).and_then(|place| repair::resolve(index, gfid, &place)) else { return false };
+    match At::Path(&dir, &path).gfid() {
+        Ok(None) => sys::rmdir(&dir, &path) == Err(Errno::ENOTEMPTY),
+        Ok(Some(other)) => sys::open_dir(&dir, &path).is_ok() && index.places(other) == Err(Errno::ENOENT),
+        Err(_) => false,
     }
 }
 

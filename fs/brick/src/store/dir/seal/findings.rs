@@ -48,6 +48,8 @@ pub struct Findings {
     broken: Mutex<Vec<Gfid>>,
     /// See [`SealStore::take_resized`](crate::store::seals::SealStore::take_resized).
     pub resized: Vec<Gfid>,
+    /// See [`SealStore::take_restored`](crate::store::seals::SealStore::take_restored).
+    pub has_restored: bool,
     /// By directory and cookie: the seal at the start of a listing, and the sum of its names so far.
     listings: Lru<(Gfid, u64), (Seal, u64)>,
     checked: Lru<Gfid, (DirState, NameCheck)>,
@@ -59,6 +61,7 @@ impl Findings {
         Self {
             broken: Mutex::default(),
             resized: Vec::new(),
+            has_restored: false,
             listings: Lru::new(LISTINGS_MAX),
             checked: Lru::new(CHECKED_MAX),
             known: KnownNames::default(),

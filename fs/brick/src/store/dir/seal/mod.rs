@@ -146,6 +146,10 @@ impl SealStore for DirStore {
         std::mem::take(&mut self.index.findings.resized)
     }
 
+    fn take_restored(&mut self) -> bool {
+        std::mem::take(&mut self.index.findings.has_restored)
+    }
+
     fn is_broken(&mut self, gfid: Gfid, is_thorough: bool) -> bool {
         let index = &mut self.index;
         let check = |index: &Index, at: At<'_>, stat: &rustix::fs::Stat| {

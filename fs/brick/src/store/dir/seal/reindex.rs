@@ -42,6 +42,7 @@ pub fn restore_entry(index: &mut Index, (parent, dir, path): Entry<'_>, is_dir: 
 
 fn enter(index: &mut Index, (parent, dir, path): Entry<'_>, gfid: Gfid, is_dir: bool) -> Res<()> {
     index.forget(gfid);
+    index.findings.has_restored = true;
     if is_dir {
         return index.set_place(gfid, &[DirPlace::At(parent, name_of(path).to_vec())]);
     }
@@ -66,6 +67,7 @@ pub fn restore_confirmed(index: &mut Index, parent: Gfid, name: &[u8], gfid: Gfi
         _ if claimed != Some(gfid) && is_indexed && !index.sealer.is_on => Record { gfid, seal: None, header: None }.write(at)?,
         _ => return Ok(false),
     }
+    index.findings.has_restored = true;
     Ok(true)
 }
 
@@ -73,8 +75,8 @@ pub fn restore_confirmed(index: &mut Index, parent: Gfid, name: &[u8], gfid: Gfi
 /// A copy that was made without any gfids is left alone.
 pub fn restore_root(index: &Index) -> Res<()> {
     let at = At::Fd(index.root());
-    let value = sys::except(Errno::ENODATA, at.get_xattr(XATTR_GFID.as_bytes()))?;
-    if at.gfid()? == Some(Gfid::ROOT) || (value.is_none() && !has_objects(index.root(), 0)) {
+    let has_attribute = || sys::except(Errno::ENODATA, at.get_xattr(XATTR_GFID.as_bytes())).map(|value| value.is_some());
+    if at.gfid()? == Some(Gfid::ROOT) || !(has_attribute()? || has_objects(index.root(), 0)) {
         return Ok(());
     }
     let is_sealed = Record::read(At::Fd(index.far.dir()))?.is_some_and(|far| far.seal.is_some());
@@ -96,12 +98,16 @@ pub fn restore_gfid(index: &mut Index, gfid: Gfid) -> Res<()> {
     }
     let owner = claimed.map(|other| if_any(index.find(other))).transpose()?.flatten().map(|(_, other)| sys::is_same_inode(&other, &stat));
     match (owner, sealed_gfid(at)?) {
-        (Some(false), _) | (None, None) => return Record { gfid, seal: index.sealer.is_on.then_some(BROKEN), header: None }.write(at),
+        (Some(false), _) | (None, None) => {
+            index.findings.has_restored = true;
+            return Record { gfid, seal: index.sealer.is_on.then_some(BROKEN), header: None }.write(at);
+        }
         // Another directory has taken its name.
         _ if is_dir => return Ok(()),
         (Some(true), _) => sys::unlink(&dir, &path)?,
         (None, Some(right)) => index.in_bucket(right, |private| sys::rename(private, &path, private, &leaf_path(right), 0))?,
     }
     index.forget(gfid);
+    index.findings.has_restored = true;
     Err(Errno::ESTALE)
 }
