@@ -1,7 +1,7 @@
 //! `volume status`, `heal` and `scrub`.
 
 use super::snapshot;
-use super::wait::{StuckBricks, is_disk_error, until_over};
+use super::wait::{StuckBricks, until_over};
 use crate::Context_;
 use crate::mistyped::did_you_mean;
 use crate::print::table;
@@ -104,7 +104,7 @@ fn follow(c: &Context_, report: HealReport) -> Result<()> {
 }
 
 fn blocked_by_disk(r: &HealReport) -> Option<String> {
-    let heal = r.groups.iter().flat_map(|g| &g.heals).find(|heal| is_disk_error(&heal.state))?;
+    let heal = r.groups.iter().flat_map(|g| &g.heals).find(|heal| heal.state.contains("(Input/output error)"))?;
     Some(format!(
         "{} stays out of sync: {}. Run fsck on the disk that has the errors, or replace it",
         brick_name(r, heal.brick),

@@ -14,18 +14,14 @@ use std::time::{Duration, Instant};
 pub(super) const PAUSE: Duration = Duration::from_millis(500);
 /// For so long there may be no answer: a server starts again, or a group gets another primary.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// For so long a brick may need an operator, who may just have repaired it.
-const STUCK_MAX: Duration = Duration::from_secs(10);
+/// For so long a brick may need an operator. One that has failed is opened again sooner.
+const STUCK_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Wait {
     /// Wait for completion and show progress; Ctrl-C leaves the operation running
     #[arg(long)]
     pub(super) wait: bool,
-}
-
-pub(super) fn is_disk_error(text: &str) -> bool {
-    text.contains("Input/output error")
 }
 
 /// Watches a volume for a brick that stays out of sync until an operator acts.
@@ -35,13 +31,11 @@ pub(super) struct StuckBricks {
 }
 
 impl StuckBricks {
-    /// Names such a brick and the remedy, once the calls of [`STUCK_MAX`] have all found one.
+    /// Says what is wrong with such a brick, once the calls of [`STUCK_MAX`] have all found one.
     pub(super) fn find(&self, c: &Context_, volume: &str) -> Option<String> {
         let describe = |BrickStatus { name, online, error, conflict, .. }: &BrickStatus| match (conflict, error) {
             (Some(Conflict::Diverged), _) => Some(format!("{name} has diverged. Run `brickraft volume recover {volume}`")),
-            (_, Some(why)) if !online && is_disk_error(why) => {
-                Some(format!("{name} cannot start: {why}. Run fsck on its disk, or replace it"))
-            }
+            (None, Some(why)) if !online => Some(format!("{name} does not run: {why}")),
             _ => None,
         };
         let volumes: Vec<VolumeStatusReport> = c.ask(&Ask::VolumeStatus { name: Some(volume.to_owned()) }).unwrap_or_default();

@@ -52,6 +52,7 @@ REPLAYS = {
     ("survivor", "dirty", "scrub", 3, 5): ["directory it inode revert"],
     ("primary", "power-cut", "heal", 3, 4): ["brick far/snapshots trusted.brickraft.gfid truncate"],
     ("primary", "stopped", "read", 2, 4): ["pointer it text flip"],
+    ("primary", "stopped", "scrub", 2, 4): ["striped it inode swap"],
     ("primary", "stopped", "read", 3, 4): ["pointer it text flip"],
     ("primary", "stopped", "heal", 2, 4): ["brick far/snapshots/1 trusted.brickraft.gfid flip"],
 }

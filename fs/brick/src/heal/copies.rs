@@ -180,11 +180,16 @@ impl CopyStep {
         let (winner, loser) = (&copies[verdict.winner()], &copies[loser]);
         let (values, version) = (winner.value().zip(loser.value()), winner.evidence.recorded().version);
         let has_content = !loser.has_errors && values.as_ref().is_some_and(|(a, b)| a.reads_like(b)) && !winner.is(FileKind::Dir);
+        let names = winner.evidence.names;
         Self::new(direction, async move |cx: Cx| {
             if values.is_some_and(|(a, b)| a.identity != b.identity) {
                 seals::call(&cx, cx.target, SealCall::Disown { gfid }).await?;
             }
             heal(cx.clone(), gfid, if has_content { HealItem::default() } else { HealItem::whole() }).await?;
+            if names.is_some() && names != Some(seals::sum_of_names(&cx, cx.target, gfid).await?) {
+                // With the winner's version it would tie with it.
+                return Ok(());
+            }
             seal_as_it_is(&cx, cx.target, gfid, version).await
         })
     }

@@ -178,7 +178,8 @@ impl Arbitration {
 
     fn plan_without_winner(&mut self, cx: &Cx) -> Option<Outcome> {
         let (gfid, own) = (self.gfid, &self.copies[0]);
-        let read_alike = self.copies.iter().all(|copy| copy.value().zip(own.value()).is_some_and(|(a, b)| a.reads_like(&b)));
+        let read_alike = self.copies.iter().all(|copy| copy.value().zip(own.value()).is_some_and(|(a, b)| a.reads_like(&b)))
+            && self.all_have_the_same(|copy| copy.evidence.digests.layout);
         let are_dirs = self.copies.iter().all(|copy| copy.is(FileKind::Dir) && !copy.has_errors);
         if are_dirs && !read_alike && !std::mem::replace(&mut self.has_merged, true) {
             for (direction, &peer) in

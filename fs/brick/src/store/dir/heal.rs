@@ -35,11 +35,15 @@ impl HealStore for DirStore {
     }
 
     fn heal_cursor(&mut self, pass: Pass) -> Bytes {
-        sys::At::Fd(self.index.private()).get_xattr(cursor_xattr(pass)).unwrap_or_default().into()
+        let stored = || sys::At::Fd(self.index.private()).get_xattr(cursor_xattr(pass)).unwrap_or_default().into();
+        self.unsaved_cursors.get(&pass).cloned().unwrap_or_else(stored)
     }
 
     fn heal_set_cursor(&mut self, pass: Pass, record: &[u8]) {
-        let _ = sys::At::Fd(self.index.private()).set_xattr(cursor_xattr(pass), record, 0);
+        match sys::At::Fd(self.index.private()).set_xattr(cursor_xattr(pass), record, 0) {
+            Ok(()) => self.unsaved_cursors.remove(&pass),
+            Err(_) => self.unsaved_cursors.insert(pass, Bytes::copy_from_slice(record)),
+        };
     }
 
     fn heal_readlink(&mut self, gfid: Gfid) -> Res<Bytes> {

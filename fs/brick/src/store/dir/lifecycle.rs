@@ -134,6 +134,7 @@ impl DirStore {
             creator: Creator::new(),
             remover: Default::default(),
             sweeper,
+            unsaved_cursors: Default::default(),
             change_log,
             durability,
             history,

@@ -69,6 +69,8 @@ pub struct DirStore {
     sweeper: sweep::Sweeper,
     /// See [`BrickStore::take_change_log`].
     change_log: Vec<Bytes>,
+    /// Those that the disk has refused. A damaged disk must still be scrubbed.
+    unsaved_cursors: std::collections::BTreeMap<crate::heal::Pass, Bytes>,
     durability: durability::Durability,
     history: durability::history::HistoryFile,
     generations: durability::history::HistoryFile,

@@ -351,7 +351,11 @@ impl Primary {
         }
         if let Err(refusal) = self.guards.check_access(cx, &r) {
             cx.order.done(ticket);
-            return cx.refuse(&r, refusal);
+            return match refusal {
+                // The disk has failed a guard, and another brick may take over.
+                ReplicaError::Errno(Errno::EIO) => self.answer_query(cx, r, confirmed, Err(Errno::EIO), Bytes::new()),
+                refusal => cx.refuse(&r, refusal),
+            };
         }
         if let Some(result) = self.guards.answer(cx, &r) {
             cx.order.done(ticket);

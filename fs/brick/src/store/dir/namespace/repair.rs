@@ -141,6 +141,10 @@ pub fn link(index: &mut Index, durability: &mut Durability, parent: Gfid, name: 
     let dir = index.parent_dir(parent)?;
     let name = &*index.far.path_to_change(parent, name)?;
     let (path, stat) = index.leaf(gfid)?;
+    if At::Path(index.private(), &path).gfid()?.is_some_and(|other| other != gfid) {
+        // After a lost write, the inode may be the file that had its number before.
+        reindex::restore_gfid(index, gfid).map_err(|error| if error == Errno::ESTALE { Errno::ENOENT } else { error })?;
+    }
     if let Some(existing) = sys::stat_opt(&dir, name)? {
         return if is_same_inode(&existing, &stat) { Ok(()) } else { Err(Errno::EEXIST) };
     }
