@@ -203,9 +203,9 @@ pub fn remove(index: &mut Index, durability: &mut Durability, gfid: Gfid) -> Res
     Ok(())
 }
 
-/// A directory's place; `None` if the index lacks it or the directory is gone.
+/// A directory's place; `None` if the index lacks it or the directory is not there.
 fn live_place(index: &mut Index, gfid: Gfid) -> Res<Option<DirPlace>> {
-    if_any(index.place(gfid).and_then(|place| index.live_dir(gfid).map(|_| place)))
+    if_any(index.place(gfid).and_then(|place| stat(index, gfid).map(|_| place)))
 }
 
 /// A descriptor and a relative path for a directory's place.

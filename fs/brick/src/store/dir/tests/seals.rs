@@ -187,3 +187,25 @@ fn a_root_with_a_damaged_gfid_gets_it_back_under_a_broken_seal() {
         assert!(b.store().intact() && evidence(&mut b, Gfid::ROOT).is_broken());
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn an_open_directory_whose_index_entry_names_no_parent_gets_its_place_back() {
+    let mut b = sealed();
+    let entry = b.path().join(format!(".brickraft/{}", String::from_utf8(namespace::index::place_path(id(2))).unwrap()));
+    std::fs::remove_file(&entry).and_then(|()| std::os::unix::fs::symlink(format!("{}/sub", id(9)), &entry)).unwrap();
+    assert_eq!(b.store().heal_place_dir(id(2), id(1), b"sub"), Ok(None));
+    assert!(b.store().heal_stat(id(2)).is_ok());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_inode_that_has_become_a_deleted_file_again_gets_no_name() {
+    let mut b = sealed();
+    let mut record = [0; 64];
+    let len = rustix::fs::getxattr(b.path().join("g"), crate::store::XATTR_GFID, &mut record).unwrap();
+    b.store().apply(&Fop::Unlink { parent: Gfid::ROOT, name: name("g") }, &CTX).unwrap();
+    b.store().apply(&create(Gfid::ROOT, "new", id(5)), &CTX).unwrap();
+    rustix::fs::setxattr(b.path().join("new"), crate::store::XATTR_GFID, &record[..len], rustix::fs::XattrFlags::empty()).unwrap();
+    assert_eq!(b.store().heal_link(id(1), b"new", id(5)), Err(Errno::ENOENT));
+}
