@@ -115,6 +115,7 @@ def damage_block(program: str, work: Path, saved: Path, case: Case) -> Iterator[
     bed.attach(PEER, *options)
     bed.attach(VICTIM, *options, check=False)
     checks = Checks(bed, pickle.loads((saved / "record").read_bytes()), {SHARED}, is_decidable=True)
+    checks.has_stray_links = (case.part, case.damage) == ("no-fsck", "revert")
     bed.boot(*SERVERS)
     bed.start_volume()
     yield from checks.run("read")

@@ -63,7 +63,7 @@ class Checks:
         self.with_bad_data: set[str] = set()
         # Specimens in which the damage has hit the only copy of a note, which was written while the other bricks were away.
         self.only_copies: set[str] = set()
-        # A directory of the brick was renamed, and the names in it still count as hard links.
+        # A directory of the brick was renamed, and the names in it still count as hard links. Or a lost name does, until fsck.
         self.has_stray_links = False
 
     def allows_eio(self, owner: str) -> bool:

@@ -34,6 +34,12 @@ pub fn lookup(index: &mut Index, parent: Gfid, dir: &File, path: &[u8]) -> Res<O
         }
         Some((gfid, _)) if is_dir && if_any(index.place(gfid))? == Some(DirPlace::At(parent, name.to_vec())) => gfid,
         Some((gfid, _)) if !is_dir && index.indexed_leaf(gfid)?.is_some_and(|indexed| is_same_inode(&indexed, &stat)) => gfid,
+        // A directory with two names is a corrupt file system, which can neither move nor remove one of them.
+        Some((gfid, _))
+            if is_dir && parent != STRANGER && self::stat(index, gfid).is_ok() && is_same_inode(&index.find(gfid)?.1, &stat) =>
+        {
+            return Err(Errno::EIO);
+        }
         Some(_) if parent != STRANGER => reindex::restore_entry(index, (parent, dir, path), is_dir)?.unwrap_or(STRANGER),
         _ => STRANGER,
     };

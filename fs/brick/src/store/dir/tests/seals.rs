@@ -192,7 +192,7 @@ fn a_root_with_a_damaged_gfid_gets_it_back_under_a_broken_seal() {
 #[ignore = "needs root"]
 fn an_open_directory_whose_index_entry_names_no_parent_gets_its_place_back() {
     let mut b = sealed();
-    let entry = b.path().join(format!(".brickraft/{}", String::from_utf8(namespace::index::place_path(id(2))).unwrap()));
+    let entry = b.path().join(format!(".brickraft/{}", String::from_utf8(crate::store::dir::namespace::index::place_path(id(2))).unwrap()));
     std::fs::remove_file(&entry).and_then(|()| std::os::unix::fs::symlink(format!("{}/sub", id(9)), &entry)).unwrap();
     assert_eq!(b.store().heal_place_dir(id(2), id(1), b"sub"), Ok(None));
     assert!(b.store().heal_stat(id(2)).is_ok());
