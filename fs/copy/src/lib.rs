@@ -18,6 +18,7 @@ pub mod wire;
 pub use object::attr_differs;
 
 use calls::{HealCall, HealResult};
+use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use wire::{Part, Side, Wire};
@@ -66,7 +67,7 @@ pub struct Copier {
     /// Collects the ranges that the source cannot read, instead of failing.
     skipped: Option<Arc<Mutex<ranges::RangeSet>>>,
     /// See [`Self::guarded_by`].
-    guard: Option<Arc<dyn Fn() -> Part<'static> + Send + Sync>>,
+    guard: Option<Arc<dyn Fn() -> Part<'static> + Send + Sync + RefUnwindSafe>>,
 }
 
 impl Copier {
@@ -79,7 +80,7 @@ impl Copier {
 
     /// A clone that changes the target only while `guard` succeeds. That runs before each change, and so after the reads that led to it.
     #[must_use]
-    pub fn guarded_by(&self, guard: impl Fn() -> Part<'static> + Send + Sync + 'static) -> Self {
+    pub fn guarded_by(&self, guard: impl Fn() -> Part<'static> + Send + Sync + RefUnwindSafe + 'static) -> Self {
         Self { guard: Some(Arc::new(guard)), ..self.clone() }
     }
 

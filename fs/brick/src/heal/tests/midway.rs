@@ -2,11 +2,13 @@
 
 use super::stores::dir_store;
 use super::*;
+use crate::heal::healer::Absence;
 use crate::heal::wire::Side;
 use crate::store::seals::{SealCall, SealReturn, SealStore, Stamp};
 use crate::store::{BrickStore, DirStore, OpCtx, XATTR_GFID};
 use brickraft_vocabulary::fop::{Fop, SetAttr, TimeSpec};
 use rustix::fs::{Mode, XattrFlags};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 const OBJECT: Gfid = Gfid([1; 16]);
@@ -19,8 +21,11 @@ fn apply(store: &mut DirStore, seq: u64, fop: &Fop) {
 
 /// Heals `OBJECT`, and runs `damage` before the source's call with the number `at`. Returns whether there were so many.
 fn heal(source: &mut DirStore, target: &mut DirStore, at: usize, damage: impl Fn()) -> bool {
-    let (mut healer, mut calls) = (Healer::guarded(Direction::Push, HealPlan::objects([OBJECT]), Loss::Restore), 0);
-    let wire = healer.task().wire().clone();
+    run(Healer::guarded(Direction::Push, HealPlan::objects([OBJECT]), Loss::Restore), [source, target], at, damage)
+}
+
+fn run(mut healer: Healer, [source, target]: [&mut DirStore; 2], at: usize, damage: impl Fn()) -> bool {
+    let (wire, mut calls) = (healer.task().wire().clone(), 0);
     wire.allow_messages();
     let mut count = || {
         (calls == at).then(&damage);
@@ -139,4 +144,22 @@ fn an_end_that_is_lost_with_an_inode_write_is_never_copied_as_a_hole() {
             assert!(is_right || !(has_seen || is_verified(&mut target)), "{has_seen}, call {at}");
         }
     }
+}
+
+#[test]
+fn attributes_without_a_seal_are_held_when_a_heal_after_a_crash_overwrites_them() {
+    fn has_file(dir: &Path, mode: u32) -> bool {
+        let mut paths = std::fs::read_dir(dir).into_iter().flatten().map(|entry| entry.expect("an entry").path());
+        paths.any(|path| has_file(&path, mode) || path.metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o777 == mode))
+    }
+    let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let [mut source, mut target] = temp.each_ref().map(dir_store);
+    for store in [&mut source, &mut target] {
+        apply(store, 2, &Fop::Create { parent: Gfid::ROOT, name: "it".into(), gfid: OBJECT, mode: 0o741, uid: 0, gid: 0, open: false });
+    }
+    rustix::fs::chmod(source.path().join("it"), Mode::RWXU).expect("chmod");
+    let absence = Absence { is_restart: true, changed: Some(Default::default()), ..Absence::default() };
+    let healer = Healer::of_return(HealPlan::objects([OBJECT]), Default::default(), Loss::Restore, absence);
+    run(healer, [&mut source, &mut target], usize::MAX, || ());
+    assert!(has_file(&target.path().join(".brickraft/held"), 0o741));
 }
