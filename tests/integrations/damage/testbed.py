@@ -142,6 +142,16 @@ class Testbed(Cluster):
             self.detach(server)
             self.attach(server)
 
+    def unmount(self) -> bool:
+        """False while the mount is busy."""
+        try:
+            self.run("umount", "--no-canonicalize", MOUNT)
+        except Failure as failure:
+            if "target is busy" not in str(failure):
+                raise
+            return False
+        return True
+
     @contextmanager
     def mounted(self) -> Iterator[subprocess.Popen]:
         """A new mount, which has nothing cached."""
@@ -150,7 +160,8 @@ class Testbed(Cluster):
         if process.returncode is not None:
             raise Unmountable("the volume cannot be mounted")
         yield process
-        self.run("umount", "--no-canonicalize", MOUNT)
+        # A mount walks its own paths to update the kernel's caches, and is busy meanwhile.
+        self.wait_for("an idle mount", self.unmount)
         # A power cut kills it.
         if process.wait(self.patience) not in (0, -signal.SIGKILL):
             raise Failure(f"the mount has exited with {process.returncode}")
