@@ -3,7 +3,6 @@
 use super::calls::{CHUNK_BYTES, HealCall, ObjectInfo};
 use super::cx::Cx;
 use super::judge::{Candidate, Integrity, Permit, Standing, Verdict, judge};
-use super::loss::Loss;
 use super::proof::{hold_briefly, hold_range};
 use super::task::{Task, Work};
 use super::wire::{PROTOCOL, Side, Wire};
@@ -310,7 +309,7 @@ pub(super) async fn copy_file(
     // Bytes beyond the recorded size are removed only if the target confirms it.
     if let Some(recorded) = wrong_size.filter(|recorded| *recorded > size || target.is_some_and(|target| target.attr.size == *recorded)) {
         copies.fix(0, Fix::Resize(recorded)).await?;
-    } else if wrong_size.is_some() && cx.loss != Loss::Ignore && target.is_none_or(|target| target.attr.size != size) {
+    } else if wrong_size.is_some() && cx.peers.is_target_stale && target.is_none_or(|target| target.attr.size != size) {
         cx.state().unconfirmed_sizes.insert(gfid);
     }
     if wrong_size.is_some() || size != source.attr.size {
@@ -332,7 +331,7 @@ pub(super) async fn copy_file(
     }
     // Without a journal's ranges, an equal mtime is the only sign that nothing was written while the target was away.
     let is_idle = ranges.contains(&(0, u64::MAX)) && target.is_some_and(|target| target.attr.mtime == source.attr.mtime);
-    let may_be_written = cx.loss != Loss::Ignore && !is_idle && !cx.is_unchanged(gfid);
+    let may_be_written = cx.peers.is_target_stale && !is_idle && !cx.is_unchanged(gfid);
     let skipped = cx.copier(permit).copy_readable(&source, target, &ranges).await?;
     for &(start, end) in &skipped {
         let (blocks, mut hold) = (blocks_of(start, end - start), Some(hold_range(cx, gfid, start..end)));

@@ -6,7 +6,6 @@ use super::blocks::copy_file;
 use super::calls::{CALL_BYTES_MAX, CHUNK_BYTES, HealCall, HealReturn, ObjectInfo, Signature};
 use super::cx::Cx;
 use super::judge::{Candidate, Integrity, Permit, Standing, judge};
-use super::loss::Loss;
 use super::repair_call::RepairCall;
 use super::wire::{self, Side};
 use super::work::join_ranges;
@@ -129,7 +128,7 @@ pub(super) async fn copy_verified(
         return cx.copier(permit).copy(source, target, ranges).await;
     }
     // Clients wait for heals between in-sync bricks, which copy only what was being written or has just been compared.
-    let is_verified = ranges.contains(&(0, u64::MAX)) || (cx.loss != Loss::Ignore && !ranges.is_empty());
+    let is_verified = ranges.contains(&(0, u64::MAX)) || (cx.peers.is_target_stale && !ranges.is_empty());
     if let Some(target) = target.filter(|_| is_verified)
         && cx.signature(cx.source, &source.attr).await?.is_some()
     {

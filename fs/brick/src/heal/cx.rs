@@ -1,10 +1,10 @@
 //! What the parts of a heal share: the way to both bricks, the plan, the counts, and what is still to be looked at.
 
 use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER, Signature};
-use super::healer::{Absence, ChangedNames, Direction, HealPlan, Progress};
+use super::healer::{Absence, ChangedNames, Direction, HealPlan, Peers, Progress};
 use super::judge::Permit;
 use super::leg::Span;
-use super::loss::{Loss, Restored};
+use super::loss::Restored;
 use super::seals::inspect;
 use super::wire::{self, Side, Wire};
 use crate::store::seals::Evidence;
@@ -67,7 +67,7 @@ pub(super) struct Cx {
     pub plan: Arc<HealPlan>,
     /// Limits the plan's buckets to one leg of a pass.
     pub span: Span,
-    pub loss: Loss,
+    pub peers: Peers,
     /// The two bricks are in sync, so any difference is damage.
     pub is_repair: bool,
     pub absence: Arc<Absence>,
@@ -98,7 +98,7 @@ impl Cx {
             target,
             plan: Arc::new(plan),
             span: Span::default(),
-            loss: Loss::Ignore,
+            peers: Peers::default(),
             is_repair: false,
             absence: Arc::default(),
             damaged: Arc::default(),
@@ -169,6 +169,12 @@ impl Cx {
             lock(&self.refused).entry(gfid).or_insert(e);
         }
         Ok(())
+    }
+
+    /// Must precede a repair of the source from a stale target. It ends the heal if another brick may have a newer copy.
+    pub fn require_all_current_copies(&self) -> Result<(), Errno> {
+        self.counts().refused |= self.peers.has_unexamined_copy;
+        if self.peers.has_unexamined_copy { Err(Errno::EBUSY) } else { Ok(()) }
     }
 
     /// Whether the target was in sync at a restart, and the object has not changed since.

@@ -3,7 +3,6 @@
 use super::calls::{HealCall, HealResult};
 use super::cx::Cx;
 use super::leg::Leg;
-use super::loss::Loss;
 use super::task::{Task, Work};
 use super::wire::Wire;
 use brickraft_copy::Counts;
@@ -92,6 +91,15 @@ impl HealPlan {
     }
 }
 
+/// The copies besides the source's. By default the target is in sync, and an operation or a verdict explains how it differs.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Peers {
+    /// The target returns after an absence.
+    pub is_target_stale: bool,
+    /// A third brick is in sync, and no scrub has compared the source with it.
+    pub has_unexamined_copy: bool,
+}
+
 /// What is known of the time since the target was in sync.
 #[derive(Default)]
 pub(crate) struct Absence {
@@ -122,7 +130,7 @@ pub struct Progress {
     pub objects_restored: u64,
     /// The source has objects without a name.
     pub lost_some: bool,
-    /// It failed because the source lost what it was about to take away ([`Loss::Refuse`]).
+    /// It failed because the source lost what it was about to take away, and a third brick has to be compared first.
     pub refused: bool,
     /// There was more to remember than there is room for: after this heal another must go over everything.
     pub left_out: bool,
@@ -162,34 +170,28 @@ impl Healer {
     /// A heal that has not begun.
     #[must_use]
     pub fn new(direction: Direction, plan: HealPlan) -> Self {
-        Self::guarded(direction, plan, Loss::Ignore)
-    }
-
-    /// The same, when the source itself may have lost what it should have.
-    #[must_use]
-    pub fn guarded(direction: Direction, plan: HealPlan, loss: Loss) -> Self {
-        Self::with_names(direction, plan, ChangedNames::new(), loss)
+        Self::with_names(direction, plan, ChangedNames::new(), Peers::default())
     }
 
     /// The same, and it compares `names` too. Their directories must be items of the plan.
-    pub(crate) fn with_names(direction: Direction, plan: HealPlan, names: ChangedNames, loss: Loss) -> Self {
-        Self::with(direction, plan, names, (loss, Absence::default()), None)
+    pub(crate) fn with_names(direction: Direction, plan: HealPlan, names: ChangedNames, peers: Peers) -> Self {
+        Self::with(direction, plan, names, (peers, Absence::default()), None)
     }
 
     /// The first round for a brick that returns.
-    pub(crate) fn of_return(plan: HealPlan, names: ChangedNames, loss: Loss, absence: Absence) -> Self {
-        Self::with(Direction::Push, plan, names, (loss, absence), None)
+    pub(crate) fn of_return(plan: HealPlan, names: ChangedNames, peers: Peers, absence: Absence) -> Self {
+        Self::with(Direction::Push, plan, names, (peers, absence), None)
     }
 
     /// One leg of a full heal of the other brick.
-    pub(crate) fn of_leg(leg: Leg, loss: Loss) -> Self {
-        Self::with(Direction::Push, HealPlan::default(), ChangedNames::new(), (loss, Absence::default()), Some(leg))
+    pub(crate) fn of_leg(leg: Leg, peers: Peers) -> Self {
+        Self::with(Direction::Push, HealPlan::default(), ChangedNames::new(), (peers, Absence::default()), Some(leg))
     }
 
-    fn with(direction: Direction, plan: HealPlan, names: ChangedNames, (loss, absence): (Loss, Absence), leg: Option<Leg>) -> Self {
+    fn with(direction: Direction, plan: HealPlan, names: ChangedNames, (peers, absence): (Peers, Absence), leg: Option<Leg>) -> Self {
         let (wire, counts) = (Wire::default(), Arc::new(Mutex::new(Progress::default())));
         let mut cx = Cx::new(wire.clone(), direction, plan, counts.clone());
-        (cx.loss, cx.absence) = (loss, Arc::new(absence));
+        (cx.peers, cx.absence) = (peers, Arc::new(absence));
         cx.state().names = names;
         let (copied, refused) = (Arc::clone(cx.copied()), Arc::clone(cx.refused()));
         let damaged = Arc::clone(&cx.damaged);

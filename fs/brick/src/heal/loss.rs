@@ -11,7 +11,7 @@
 
 use super::calls::{ExactAttr, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::{Cx, OBJECTS_MAX, lock};
-use super::judge::Permit;
+use super::judge::{Candidate, Integrity, Permit, Standing, Verdict, judge};
 use super::proof::{mark_both_unreadable, mark_unreadable};
 use super::seals;
 use super::tree::{heal_entries, link, take_away};
@@ -28,39 +28,25 @@ const TRIES_MAX: usize = 4;
 /// Objects that the source had lost and has again. The legs of a heal share them, because a file's names may be in different legs.
 pub(super) type Restored = Arc<Mutex<BTreeSet<Gfid>>>;
 
-/// What a heal does with what its source lost.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Loss {
-    /// It is not looked for: what the source has was compared, or is the caller's decision.
-    #[default]
-    Ignore,
-    /// The heal fails ([`Progress::refused`](super::Progress::refused)) instead of taking such a thing away: another brick is to
-    /// make the source whole first.
-    Refuse,
-    /// It comes back from the target: names, and of directories the attributes. A file's content comes back only if the source lacks it.
-    Restore,
-}
-
-/// The error that ends a heal under [`Loss::Refuse`].
-pub(super) fn refuse(cx: &Cx) -> Errno {
-    cx.counts().refused = true;
-    Errno::EBUSY
-}
-
-/// Whether a name in the target's directory `dir` that the source's lacks is one that the source lost.
+/// Judges a name in the target's directory `dir` that the source's lacks. True: the source has lost it, so the target's copy wins.
 pub(super) async fn is_lost(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<bool, Errno> {
     let gfid = found.gfid;
-    if cx.loss == Loss::Ignore || gfid == STRANGER {
+    if !cx.peers.is_target_stale || gfid == STRANGER {
         return Ok(false);
     }
     // A file's other names are as lost as its first. And one whose directory was lost may have been moved out of it by hand.
     let named = [gfid, dir].iter().any(|object| lock(&cx.restored).contains(object));
     let is_missed = cx.state().missed_by_seal.contains(&(dir, found.clone()));
-    let lost = is_missed || !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named }).await?)?.is_empty();
-    if lost && cx.loss == Loss::Refuse {
-        return Err(refuse(cx));
+    let is_recorded = is_missed || !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named }).await?)?.is_empty();
+    let (recorded, integrity) = if is_recorded { (Some(gfid), Integrity::Damaged) } else { (None, Integrity::Unverified) };
+    let copies = [
+        Candidate { recorded, ..Candidate::new(None, integrity, Standing::Source) },
+        Candidate::new(Some(gfid), Integrity::Unverified, Standing::Stale),
+    ];
+    match judge(&copies).map(Verdict::winner) {
+        Some(0) => Ok(false),
+        _ => cx.require_all_current_copies().map(|()| true),
     }
-    Ok(lost)
 }
 
 /// Brings back the names that were remembered, and what comes up below them.
@@ -161,7 +147,7 @@ fn has_missed_write(cx: &Cx, gfid: Gfid) -> bool {
 /// The source lacks a file that still has a name on the target. Either the next round removes that, or the source has lost the file.
 /// Then a repair must not take the target's copy for the latest.
 pub(super) async fn distrust_leftover(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
-    let is_outdated = cx.loss != Loss::Ignore
+    let is_outdated = cx.peers.is_target_stale
         && has_missed_write(cx, gfid)
         && cx.stat(cx.target, gfid).await?.is_some_and(|copy| copy.attr.kind == FileKind::File);
     if is_outdated { mark_unreadable(cx, cx.target, gfid).await } else { Ok(()) }
@@ -170,7 +156,7 @@ pub(super) async fn distrust_leftover(cx: &Cx, gfid: Gfid) -> Result<(), Errno> 
 /// Remembers a file of the source that has no name.
 pub(super) fn note_nameless(cx: &Cx, gfid: Gfid) {
     let mut state = cx.state();
-    if cx.loss == Loss::Restore && state.nameless.len() < OBJECTS_MAX {
+    if cx.peers.is_target_stale && !cx.peers.has_unexamined_copy && state.nameless.len() < OBJECTS_MAX {
         state.nameless.insert(gfid);
     }
 }

@@ -56,6 +56,7 @@
 pub(crate) mod blocks;
 mod changes;
 mod comparison;
+mod compat;
 pub(crate) mod copies;
 mod cx;
 mod execute;
@@ -82,12 +83,12 @@ pub use calls::{
     ObjectInfo, Place, STRANGER, SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
 };
 pub use changes::{ChangeLimits, ChangeSet};
+pub use compat::Loss;
 pub(crate) use execute::{batch, chunk_sums, inspect};
 pub use execute::{execute, xattr_sum};
-pub(crate) use healer::Absence;
+pub(crate) use healer::{Absence, Peers};
 pub use healer::{Direction, HealItem, HealPlan, Healer, Progress, Step, heal_objects};
 pub(crate) use leg::Leg;
-pub use loss::Loss;
 pub use store::{HealStore, Pass, Reader};
 pub use task::{Task, Work};
 pub use wire::{SPREAD_MAX, Side, WINDOW_MAX};

@@ -3,7 +3,6 @@
 use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, STRANGER};
 use super::cx::{Cx, lock};
 use super::judge::{Candidate, Integrity, Permit, Standing, judge};
-use super::loss::{Loss, refuse};
 use super::seals::{self, inspect, inspect_fully, integrity};
 use super::wire::Side;
 use crate::checksums::INVALID_SUM;
@@ -39,7 +38,7 @@ async fn has_lost_write(cx: &Cx, ours: &Evidence, theirs: &Evidence) -> Result<b
 /// Whether the source has lost an inode write that the target cannot give back. A copy of it would pass for right.
 pub(super) async fn has_irreparable_lost_write(cx: &Cx, gfid: Gfid) -> Result<bool, Errno> {
     let (ours, theirs) = (inspect(cx, cx.source, gfid, false).await?, inspect(cx, cx.target, gfid, false).await?);
-    Ok(cx.loss != Loss::Ignore && ours.has_lost_write && theirs.recorded().version <= ours.recorded().version)
+    Ok(cx.peers.is_target_stale && ours.has_lost_write && theirs.recorded().version <= ours.recorded().version)
 }
 
 /// Repairs the source's attributes if the target has the recorded ones, or a later version that the source has lost.
@@ -61,7 +60,7 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
         // Nothing tells damage from a change just before the crash.
         let _ = seals::save(cx, cx.target, gfid, &format!("<gfid:{gfid}> (attributes only)"), Retention::Temporary, 0..0).await;
     }
-    let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
+    let may_be_newer = |target: &ObjectInfo| cx.peers.is_target_stale && ours.recorded().version != 0 && key(target) != key(source);
     let alone = judge(&[candidate(&ours, Standing::Source)]).filter(|_| !target.is_some_and(may_be_newer)).map(Permit::from);
     let target = match (alone.or_else(|| Permit::if_absent(target)), target) {
         (permit @ Some(_), _) => return Ok(Proof { permit, unmet }),
@@ -108,8 +107,8 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
         _ if is_current || (ours.digests.identity != theirs.digests.identity && theirs.is_verified()) => {
             return Ok(Proof { permit: None, unmet: None });
         }
-        _ if cx.loss == Loss::Refuse => return Err(refuse(cx)),
         _ => {
+            cx.require_all_current_copies()?;
             let (copier, mut right) = (cx.reverse_copier(verdict.into()), target.clone());
             if has_lost_write && source.attr.kind == FileKind::File {
                 if right.attr.size < source.attr.size {
@@ -183,7 +182,7 @@ pub(super) async fn excuse_unreadable(cx: &Cx) {
 /// Holds a returning brick's file for a while if no journal says what has changed in it, and it may be newer than the source's.
 /// A write that the source has lost since its last sync looks like a power cut.
 pub(super) async fn hold_if_newer(cx: &Cx, source: &Attr, target: &Attr, ranges: &[(u64, u64)]) {
-    let is_compared_whole = cx.loss != Loss::Ignore && target.kind == FileKind::File && ranges.contains(&(0, u64::MAX));
+    let is_compared_whole = cx.peers.is_target_stale && target.kind == FileKind::File && ranges.contains(&(0, u64::MAX));
     let differs = (source.size, source.mtime) != (target.size, target.mtime);
     if is_compared_whole && differs && target.size > 0 && (cx.absence.is_restart || target.mtime > source.mtime) {
         hold_briefly(cx, target.gfid).await;
@@ -317,7 +316,7 @@ pub(super) async fn is_left_to_repair(cx: &Cx, dir: Gfid, found: &Evidence) -> R
         }
     } else {
         // XFS keeps the names of a small directory in its inode, so one lost write takes them back together with their seal.
-        cx.loss != Loss::Ignore && found.seal.is_some() && has_lost_write(cx, found, &inspect(cx, cx.target, dir, false).await?).await?
+        cx.peers.is_target_stale && found.seal.is_some() && has_lost_write(cx, found, &inspect(cx, cx.target, dir, false).await?).await?
     };
     is_left.then(|| cx.note_damaged(dir));
     Ok(is_left)
@@ -351,13 +350,15 @@ pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>,
         _ if cx.is_repair => Err(Retention::Permanent),
         Some(verdict) if integrity == Integrity::Verified => Ok(verdict.into()),
         Some(_) => return Ok(true),
-        None if !is_listed && cx.loss != Loss::Ignore => {
+        None if !cx.peers.is_target_stale => Err(Retention::Permanent),
+        None if !is_listed => {
             cx.look_at(dir, true);
             return Ok(false);
         }
-        None if cx.loss == Loss::Ignore => Err(Retention::Permanent),
-        None if cx.loss == Loss::Refuse => return Err(refuse(cx)),
-        None => Err(explain_imbalance(cx, dir, &found, &names, &added).await?),
+        None => {
+            cx.require_all_current_copies()?;
+            Err(explain_imbalance(cx, dir, &found, &names, &added).await?)
+        }
     };
     seals::retain(cx, &names.iter().map(|entry| entry.gfid).collect::<Vec<_>>(), retention).await.map(|()| true)
 }

@@ -7,7 +7,7 @@
 use super::calls::{BATCH_CALLS_MAX, ENTRIES_MAX, HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER};
 use super::cx::Cx;
 use super::judge::Permit;
-use super::loss::{Loss, bring_back, bring_back_dir, is_lost, remember};
+use super::loss::{bring_back, bring_back_dir, is_lost, remember};
 use super::proof::{is_left_to_repair, review_names};
 use super::seals;
 use super::wire::{self, Side, Window};
@@ -74,7 +74,7 @@ async fn is_move_left_to_repair(cx: &Cx, from: Option<Place>, to: Gfid) -> Resul
 
 /// Whether the source's seal may still count a directory at its place on the target. A comparison of all names there decides that.
 async fn may_have_lost_place(cx: &Cx, gfid: Gfid, place: Option<Place>) -> Result<bool, Errno> {
-    let Some(Place::At { parent, name }) = place.filter(|_| cx.loss != Loss::Ignore) else { return Ok(false) };
+    let Some(Place::At { parent, name }) = place.filter(|_| cx.peers.is_target_stale) else { return Ok(false) };
     if !seals::inspect(cx, cx.source, parent, true).await?.has_wrong_names() {
         return Ok(false);
     }

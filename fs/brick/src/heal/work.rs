@@ -7,7 +7,7 @@ use super::cx::{Cx, lock};
 use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
-use super::loss::{Loss, distrust_leftover, hold_nameless, note_nameless, restore};
+use super::loss::{distrust_leftover, hold_nameless, note_nameless, restore};
 use super::proof::{
     Proof, excuse_unreadable, has_irreparable_lost_write, hold_if_cut, hold_if_newer, hold_range, mark_both_unreadable, pass_on_damage,
     pass_on_imbalance, remove_unknown_names, verify_size, verify_source,
@@ -439,7 +439,7 @@ async fn heal_dir(cx: &Cx, gfid: Gfid, target: Option<&ObjectInfo>, item: &HealI
         if target.is_some() && !cx.is_repair && cx.state().touched.contains(&gfid) {
             seals::renew_names(cx, cx.target, gfid, 0).await?;
         }
-        let is_copied = cx.loss != Loss::Ignore && !cx.is_current_at_target(gfid) && cx.state().touched.contains(&gfid);
+        let is_copied = cx.peers.is_target_stale && !cx.is_current_at_target(gfid) && cx.state().touched.contains(&gfid);
         if is_copied && seals::inspect_fully(cx, cx.source, gfid, true).await?.has_wrong_names() {
             cx.state().unbalanced.insert(gfid);
         }

@@ -113,7 +113,7 @@ fn lost_hard_links_in_different_legs_all_come_back() {
     dirs.iter().for_each(|dir| std::fs::remove_file(source.path().join(format!("{dir}/link"))).expect("remove a link"));
     let mut leg = Leg::new(Default::default(), Time(0));
     while !leg.start.is_done() {
-        heal_with(Healer::of_leg(leg.clone(), Loss::Restore), &mut source, &mut target, usize::MAX).expect("not cut off").0.expect("a leg");
+        heal_with(Healer::of_leg(leg.clone(), RETURNING), &mut source, &mut target, usize::MAX).expect("not cut off").0.expect("a leg");
         leg = leg.next(Time(0));
     }
     assert_eq!([source, target].map(|mut store| store.heal_stat(file).expect("the file").0.nlink as usize), [dirs.len(); 2]);

@@ -159,7 +159,7 @@ fn attributes_without_a_seal_are_held_when_a_heal_after_a_crash_overwrites_them(
     }
     rustix::fs::chmod(source.path().join("it"), Mode::RWXU).expect("chmod");
     let absence = Absence { is_restart: true, changed: Some(Default::default()), ..Absence::default() };
-    let healer = Healer::of_return(HealPlan::objects([OBJECT]), Default::default(), Loss::Restore, absence);
+    let healer = Healer::of_return(HealPlan::objects([OBJECT]), Default::default(), RETURNING, absence);
     run(healer, [&mut source, &mut target], usize::MAX, || ());
     assert!(has_file(&target.path().join(".brickraft/held"), 0o741));
 }

@@ -18,6 +18,8 @@ use model::{Model, Obj, PAGE};
 use world::World;
 
 const NOW: Time = Time(1);
+/// A brick returns to the only one in sync.
+const RETURNING: Peers = Peers { is_target_stale: true, has_unexamined_copy: false };
 
 /// How often a random test is repeated: `in_soak` times with `BRICKRAFT_SOAK=1`, and otherwise a fifteenth of that.
 pub(crate) fn repeats(in_soak: u64) -> u64 {

@@ -18,7 +18,7 @@ fn change(w: &mut World, set: &mut ChangeSet) {
 /// One round over `set`; the source changes between the steps while `changes` are left. Returns how many the heal could not resolve.
 fn round(w: &mut World, target: &mut Model, set: &mut ChangeSet, mut changes: usize) -> u64 {
     let (plan, names) = set.take_with_names();
-    let mut healer = Healer::with_names(Direction::Push, plan, names, Loss::Ignore);
+    let mut healer = Healer::with_names(Direction::Push, plan, names, Peers::default());
     loop {
         let step = healer.step(NOW, &mut |c| execute(&mut w.model, c));
         if changes > 0 {

@@ -13,7 +13,7 @@ use super::heal_session::{HealReply, HealSession, Heals};
 use super::journal::merge_join_payload;
 use super::lineage::Lineage;
 use super::missed::{Missed, Unhealed};
-use crate::heal::{Absence, ChangeSet, Direction, HealPlan, Healer, Leg, Loss, Step};
+use crate::heal::{Absence, ChangeSet, Direction, HealPlan, Healer, Leg, Peers, Step};
 use crate::replica::protocol::{flight::Op, pipeline::Pipeline};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{BrickId, Cx, GroupConfig, HealInfo, Identity, LocalCopy, PeerMsg};
@@ -70,7 +70,7 @@ struct Join {
     ready_sent: Time,
     /// Objects and bytes of the finished rounds.
     done: (u64, u64),
-    loss: Loss,
+    peers: Peers,
 }
 
 /// The bricks that are out of sync, of which one at a time is healed.
@@ -167,7 +167,7 @@ impl Joins {
         let partial = !self.heal_full && has_journals && (mark == cx.meta.synced_epoch || cx.journal.add_previous(mark, &mut changes));
         // A name that has vanished here must not be removed there too. Another in-sync brick has the newer version, so it is asked first.
         let compared = scrubs.take_compared(from);
-        let loss = if cx.others().is_empty() || compared { Loss::Restore } else { Loss::Refuse };
+        let peers = Peers { is_target_stale: true, has_unexamined_copy: !cx.others().is_empty() && !compared };
         if let Err(e) = cx.store.heal_swept(true) {
             // Without the sweep a lost object would look deleted.
             cx.note_damage(format!("cannot heal brick {from:016x}: restoring this brick's objects that lost their names failed: {e}"));
@@ -182,7 +182,7 @@ impl Joins {
             stage: Stage::Bulk,
             round: None,
             leg: None,
-            loss,
+            peers,
             changes: ChangeSet::chunked(),
             began: cx.now,
             earlier: Duration::ZERO,
@@ -355,7 +355,7 @@ impl Join {
         }
         let (brick, mark, buckets, objects) = (self.brick, cx.meta.synced_epoch, plan.buckets.len(), plan.items.len());
         tracing::info!(brick, partial = true, mark, buckets, objects, "heal started");
-        self.round = Some(heals.open(brick, self.attempt, Healer::of_return(plan, names, self.loss, absence)));
+        self.round = Some(heals.open(brick, self.attempt, Healer::of_return(plan, names, self.peers, absence)));
     }
 
     fn begin_full(&mut self, cx: &mut Cx, heals: &mut Heals, mut point: ResumePoint, journals: ChangeSet) {
@@ -373,7 +373,7 @@ impl Join {
     }
 
     fn begin_leg(&mut self, heals: &mut Heals, leg: Leg) {
-        self.round = Some(heals.open(self.brick, self.attempt, Healer::of_leg(leg.clone(), self.loss)));
+        self.round = Some(heals.open(self.brick, self.attempt, Healer::of_leg(leg.clone(), self.peers)));
         (self.stage, self.leg) = (Stage::Bulk, Some(leg));
     }
 
@@ -413,7 +413,7 @@ impl Join {
         }
         self.stage = stage;
         self.round =
-            (!plan.is_empty()).then(|| heals.open(self.brick, self.attempt, Healer::with_names(Direction::Push, plan, names, self.loss)));
+            (!plan.is_empty()).then(|| heals.open(self.brick, self.attempt, Healer::with_names(Direction::Push, plan, names, self.peers)));
     }
 
     /// Returns false if the heal is given up.

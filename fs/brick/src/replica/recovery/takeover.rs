@@ -3,7 +3,7 @@
 use super::heal_session::{HealReply, HealSession};
 use super::lineage::Lineage;
 use super::recent::Ranges;
-use crate::heal::{Direction, Healer, Loss, Step};
+use crate::heal::{Direction, Healer, Peers, Step};
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{BrickId, Cx, LocalCopy, PeerMsg};
 use brickraft_engine::types::Time;
@@ -81,8 +81,8 @@ impl TakeOver {
             Some(peer)
         } else if let Some(peer) = self.to_heal.pop() {
             let (plan, names) = self.objects.changes().clone().take_with_names();
-            self.session =
-                (!plan.is_empty()).then(|| pipeline.heals.open(peer, 0, Healer::with_names(Direction::Push, plan, names, Loss::Ignore)));
+            self.session = (!plan.is_empty())
+                .then(|| pipeline.heals.open(peer, 0, Healer::with_names(Direction::Push, plan, names, Peers::default())));
             self.session.is_none().then_some(peer)
         } else if self.unconfirmed.is_empty() {
             tracing::info!(brick = cx.brick, epoch = cx.group.epoch, objects = self.objects.changes().objects(), "serving as primary");
