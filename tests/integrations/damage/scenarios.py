@@ -28,8 +28,6 @@ LEVELS = [5, 4]
 SEALED_LEVEL = 5
 # Without a seal or a majority, nothing tells such a name from one that the other copy has lost.
 FORGED_NAMES = [("entry", "flip"), ("entry", "revert"), ("names", "revert"), ("names-and-inode", "revert"), ("text", "swap")]
-# Without a seal, a lookup trusts the gfid until a scrub, so a change would go to another file or to none.
-FORGED_GFIDS = [("trusted.brickraft.gfid", "flip"), ("trusted.brickraft.gfid", "swap"), ("inode", "swap")]
 # These take the specimens' notes with them.
 REMOVALS = [("far/top.ID", "entry", "remove"), ("far/top.ID", "names", "zero"), ("far", "entry", "remove"), ("far", "entry", "flip"), ("far", "names", "zero")]
 
@@ -71,8 +69,6 @@ class Scenario(NamedTuple):
         # A secondary that takes over leads without the old primary.
         voters = 1 if self.is_alone else self.copies - (self[:2] == ("secondary", "takeover"))
         if self.level < SEALED_LEVEL and voters < 3 and case[2:] in FORGED_NAMES:
-            return False
-        if self.level < SEALED_LEVEL and self.use == "change" and case[2:] in FORGED_GFIDS:
             return False
         # Without seals or a second copy, only data can be verified.
         return case.part == "data" or case.damage == "none" or self.level >= SEALED_LEVEL or voters > 1

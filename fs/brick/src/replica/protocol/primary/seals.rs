@@ -156,8 +156,8 @@ impl Primary {
             return false;
         } else if !self.repairs.has_room() || !cx.check_intact() {
             self.pipeline.busy(cx, r);
-        } else if matches!(r.fop, Fop::ReadDir { gfid, cookie: 1.., .. } if broken.contains(&gfid)) {
-            // The earlier pages may have lacked a name.
+        } else if matches!(r.fop, Fop::ReadDir { gfid, cookie: 1.., .. } if broken.contains(&gfid) && has_seal(cx, gfid)) {
+            // The seal may have shown that the earlier pages lacked a name.
             self.repairs.queue_suspects(cx, &broken, false, None);
             cx.refuse(r, ReplicaError::Errno(Errno::EIO));
         } else {

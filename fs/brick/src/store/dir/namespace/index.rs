@@ -1,6 +1,7 @@
 //! From a gfid to the object: the index, the places of directories, and the descriptors kept open.
 
-use super::far::Far;
+use super::Entry;
+use super::far::{Far, name_of};
 use super::listing::Listings;
 use crate::hints::HintCache;
 use crate::store::dir::held::Held;
@@ -493,15 +494,28 @@ impl Index {
         Ok(self.read_entry(dir, name, stat)?.map(|(record, stat)| (record.gfid, stat)))
     }
 
-    /// As [`Self::entry`], for attributes that a client gets. It also verifies a file's size.
-    pub fn shown_entry(&mut self, dir: &File, name: &[u8]) -> Res<Option<(Gfid, Stat)>> {
+    /// As [`Self::entry`], for one that a client gets. It also verifies a gfid that has no seal and, `with_attr`, a file's size.
+    pub fn shown_entry(&mut self, (parent, dir, name): Entry<'_>, with_attr: bool) -> Res<Option<(Gfid, Stat)>> {
         let Some((record @ Record { gfid, .. }, stat)) = self.read_entry(dir, name, sys::stat_opt(dir, name)?)? else { return Ok(None) };
+        if record.seal.is_none() && !self.leads_to(gfid, (parent, name_of(name)), &stat) {
+            self.findings.note(parent);
+        }
         // An unreadable header fails the file's reads, not its directory's listing.
-        let recorded = if sys::kind(&stat) == FileKind::File { record.size(At::Path(dir, name)).unwrap_or_default() } else { None };
+        let has_size = with_attr && sys::kind(&stat) == FileKind::File;
+        let recorded = if has_size { record.size(At::Path(dir, name)).unwrap_or_default() } else { None };
         if recorded.is_some_and(|size| size != stat.st_size.cast_unsigned()) {
             self.findings.note_resized(gfid);
         }
         Ok(Some((gfid, stat)))
+    }
+
+    /// Whether the index has this gfid for the object that has this name and `stat`.
+    fn leads_to(&self, gfid: Gfid, (parent, name): (Gfid, &[u8]), stat: &Stat) -> bool {
+        if sys::is_dir(stat) {
+            self.places(gfid).is_ok_and(|places| places.contains(&DirPlace::At(parent, name.to_vec())))
+        } else {
+            self.leaf(gfid).is_ok_and(|(_, indexed)| sys::is_same_inode(&indexed, stat))
+        }
     }
 
     fn read_entry(&self, dir: &File, name: &[u8], stat: Option<Stat>) -> Res<Option<(Record, Stat)>> {

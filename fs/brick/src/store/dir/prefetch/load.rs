@@ -7,6 +7,7 @@ use crate::store::dir::namespace::far;
 use crate::store::dir::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
 use crate::store::dir::namespace::listing::{Listings, filled};
 use crate::store::dir::namespace::pointer::pointer_at;
+use crate::store::dir::seal::record::Record;
 use crate::store::dir::sums::companion_path;
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::{PRIVATE_DIR, check};
@@ -118,9 +119,14 @@ impl Loader {
     }
 
     fn entry(&self, dir: &File, name: &[u8], for_heal: bool) -> Res<()> {
-        pointer_at(dir, name, &sys::stat_at(dir, name)?)?;
-        match At::Path(dir, name).gfid()? {
-            Some(gfid) if for_heal => self.object(gfid),
+        let stat = sys::stat_at(dir, name)?;
+        pointer_at(dir, name, &stat)?;
+        match Record::read(At::Path(dir, name))? {
+            Some(Record { gfid, .. }) if for_heal => self.object(gfid),
+            // A query checks such a gfid against the index.
+            Some(Record { gfid, seal: None, .. }) => {
+                sys::stat_at(&self.private, &if sys::is_dir(&stat) { place_path(gfid) } else { leaf_path(gfid) }).map(drop)
+            }
             _ => Ok(()),
         }
     }

@@ -145,6 +145,24 @@ fn a_name_that_is_lost_after_its_directory_was_verified_is_missed() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_gfid_without_a_seal_is_checked_against_the_index() {
+    for (entry, forged) in [("f", id(4)), ("f", id(9)), ("sub", id(1)), ("sub", id(9))] {
+        let mut b = new();
+        for fop in [mkdir(Gfid::ROOT, "d", id(1)), mkdir(id(1), "sub", id(2)), create(id(1), "f", id(3)), create(Gfid::ROOT, "g", id(4))] {
+            b.store().apply(&fop, &CTX).unwrap();
+        }
+        let listing = |plus| Fop::ReadDir { gfid: id(1), cookie: 0, bytes: 4096, plus };
+        let queries = [Fop::Lookup { parent: id(1), name: name(entry) }, listing(false), listing(true)];
+        let found = |b: &mut InDir| queries.each_ref().map(|fop| b.store().query(fop).map(|_| b.store().take_broken()).unwrap());
+        assert!(found(&mut b).iter().all(Vec::is_empty));
+        let path = b.path().join("d").join(entry);
+        rustix::fs::setxattr(&path, crate::store::XATTR_GFID, &forged.0, rustix::fs::XattrFlags::empty()).unwrap();
+        assert_eq!(found(&mut b), [[id(1)]; 3], "{entry} as {forged}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_pointer_with_another_text_is_not_followed_and_can_be_removed() {
     let (mut b, parent, kind) = (sealed(), Gfid::ROOT, FileKind::File);
     for (text, gfid, to) in [("p", id(5), id(6)), ("q", id(7), id(8))] {
