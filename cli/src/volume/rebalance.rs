@@ -58,12 +58,13 @@ pub(super) fn status(c: &Context_, name: &str, wait: bool) -> Result<()> {
     let ask = Ask::VolumeRebalanceStatus { name: name.to_owned() };
     let mut report: RebalanceReport = c.ask(&ask).map_err(|e| anyhow!("volume rebalance: {name}: failed: {e}"))?;
     if wait {
-        let (progress, stuck, obstacle) = (Cell::new((0, Instant::now())), StuckBricks::default(), OnceCell::new());
+        let (progress, stuck, obstacle) = (Cell::new(((0, false), Instant::now())), StuckBricks::default(), OnceCell::new());
         let is_blocked = |r: &Rebalance| {
-            progress.update(|last| if last.0 == r.buckets && r.why.is_some() { last } else { (r.buckets, Instant::now()) });
-            let why = r.why.as_deref().filter(|_| progress.get().1.elapsed() > BLOCKED_MAX);
-            let why = why.and_then(|why| if why == UNREADABLE_FILE { Some(why.to_owned()) } else { stuck.find(c, name) });
-            why.map(|why| obstacle.set(why)).is_some()
+            let state = (r.buckets, r.why.is_some());
+            progress.update(|last| if last.0 == state { last } else { (state, Instant::now()) });
+            // A mover that cannot start gives no reason.
+            let find = || r.why.clone().filter(|why| why == UNREADABLE_FILE).or_else(|| stuck.find(c, name));
+            (progress.get().1.elapsed() > BLOCKED_MAX).then(find).flatten().map(|why| obstacle.set(why)).is_some()
         };
         let unfinished = |report: &RebalanceReport| unfinished(&report.rebalance).filter(|_| !is_blocked(&report.rebalance));
         report = until_over(c, &format!("rebalance {name}"), (&ask, report), unfinished)?;
