@@ -65,6 +65,8 @@ class Checks:
         self.only_copies: set[str] = set()
         # A directory of the brick was renamed, and the names in it still count as hard links. Or a lost name does, until fsck.
         self.has_stray_links = False
+        # The same for single specimens, in which a heal has created a renamed directory again.
+        self.with_stray_links: set[str] = set()
 
     def allows_eio(self, owner: str) -> bool:
         # The listing of the root and all snapshots depend on the names in far/, which the specimens share.
@@ -83,7 +85,7 @@ class Checks:
                 # Without a seal, only a scrub compares all attributes.
                 is_excused |= not self.is_sealed and when == AT_FIRST and bool({owner, SHARED} & self.damaged)
                 found = [it for it in result.result() if not is_excused or is_wrong_data(*it)]
-                if self.has_stray_links or (when == AT_FIRST and {owner, SHARED} & self.damaged):
+                if self.has_stray_links or owner in self.with_stray_links or (when == AT_FIRST and {owner, SHARED} & self.damaged):
                     # A link count is right only once the file's other directories are repaired.
                     found = [it for it in found if not it[1].startswith("links ")]
                 for kind, detail in found:
@@ -165,7 +167,7 @@ class Checks:
             for path, how in changed(after, victim):
                 owner, label = self.model.labels.of(path)
                 # Without a seal, the renamed directory stays as a foreign one.
-                is_stray = self.has_stray_links and not self.is_sealed and how == "is extra"
+                is_stray = (self.has_stray_links or owner in self.with_stray_links) and not self.is_sealed and how == "is extra"
                 if owner not in reported and not is_stray:
                     yield Violation(owner, "unrepaired", f"{label} {how}")
 

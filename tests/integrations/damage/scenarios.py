@@ -221,6 +221,8 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
                 yield case
             elif (target := targets.get((owner, case.label))) and (case.part, case.damage) in target.actions():
                 target.apply(case.part, case.damage)
+                if not is_sealed and scenario.role == "returning" and target.entry.is_directory and case[2:] == ("entry", "flip"):
+                    checks.with_stray_links.add(owner)
                 if scenario.role == "survivor" and case[1:] in REMOVALS:
                     checks.only_copies |= set(run.model.features) if owner == SHARED else {owner}
                 yield case

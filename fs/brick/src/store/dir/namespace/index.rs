@@ -499,6 +499,10 @@ impl Index {
         let Some((record @ Record { gfid, .. }, stat)) = self.read_entry(dir, name, sys::stat_opt(dir, name)?)? else { return Ok(None) };
         if record.seal.is_none() && !self.leads_to(gfid, (parent, name_of(name)), &stat) {
             self.findings.note(parent);
+            // With another object's gfid it would lead to that one. A heal takes it for foreign too.
+            if self.find(gfid).is_ok_and(|(_, owner)| !sys::is_same_inode(&owner, &stat)) {
+                return Ok(None);
+            }
         }
         // An unreadable header fails the file's reads, not its directory's listing.
         let has_size = with_attr && sys::kind(&stat) == FileKind::File;

@@ -153,11 +153,15 @@ fn a_gfid_without_a_seal_is_checked_against_the_index() {
         }
         let listing = |plus| Fop::ReadDir { gfid: id(1), cookie: 0, bytes: 4096, plus };
         let queries = [Fop::Lookup { parent: id(1), name: name(entry) }, listing(false), listing(true)];
-        let found = |b: &mut InDir| queries.each_ref().map(|fop| b.store().query(fop).map(|_| b.store().take_broken()).unwrap());
-        assert!(found(&mut b).iter().all(Vec::is_empty));
+        let shows = |answer| match answer {
+            Ok(Reply::Entries { entries, .. }) => entries.iter().any(|found| found.name == entry),
+            other => other.is_ok(),
+        };
+        let found = |b: &mut InDir| queries.each_ref().map(|fop| (shows(b.store().query(fop)), b.store().take_broken()));
+        assert!(found(&mut b).iter().all(|(is_shown, broken)| *is_shown && broken.is_empty()));
         let path = b.path().join("d").join(entry);
         rustix::fs::setxattr(&path, crate::store::XATTR_GFID, &forged.0, rustix::fs::XattrFlags::empty()).unwrap();
-        assert_eq!(found(&mut b), [[id(1)]; 3], "{entry} as {forged}");
+        assert_eq!(found(&mut b).to_vec(), vec![(forged == id(9), vec![id(1)]); 3], "{entry} as {forged}");
     }
 }
 
