@@ -121,7 +121,8 @@ impl FileSums<'_, dyn SumStore + '_> {
                 self.store.sync_part(self.gfid, SumPart::Companion)?;
             }
         }
-        self.set_size(edit.effect(self.size.max(self.header.size.unwrap_or(0))).1);
+        // Only a truncation confirms bytes beyond the recorded size.
+        self.set_size(edit.effect(self.header.size.unwrap_or(self.size)).1);
         self.save().map(|()| update)
     }
 

@@ -130,6 +130,19 @@ fn every_change_keeps_the_checksums_on_a_disk_and_a_deletion_removes_them() {
 }
 
 #[test]
+fn a_write_of_a_heal_does_not_confirm_a_wrong_size() {
+    for size in [5000, 70_000] {
+        let mut brick = simulated();
+        brick.write(0, vec![1; 9000]);
+        let Brick { store, checksums, gfid } = &mut brick;
+        store.heal_truncate(*gfid, size).unwrap();
+        let write = crate::heal::HealCall::Write { gfid: *gfid, hole: None, extents: vec![(0, vec![2; 4096].into())] };
+        HealExecutor { checksums, store }.execute(&write).unwrap();
+        assert_eq!(checksums.wrong_size(store, *gfid), Some(9000), "{size}");
+    }
+}
+
+#[test]
 fn a_last_block_that_a_punch_only_zeroes_is_still_verified() {
     let mut brick = simulated();
     brick.write(0, vec![1; 51]);
