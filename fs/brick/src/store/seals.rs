@@ -158,7 +158,7 @@ pub enum SealCall {
     /// index, it gets that back. Answers whether it did.
     Reindex { parent: Gfid, name: Bytes, gfid: Gfid },
     /// A healed copy takes the version in its source's seal, if that is higher and the two seals are otherwise equal.
-    /// Answers whether it is still damaged.
+    /// A directory whose names still differ takes the lowest version, so that it does not tie. Answers whether the copy is still damaged.
     TakeVersion { gfid: Gfid, source: Seal },
 }
 

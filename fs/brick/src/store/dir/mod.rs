@@ -59,6 +59,8 @@ pub struct DirStore {
     meta: BrickMeta,
     /// `.brickraft/index` as it was opened, to notice its replacement.
     index_dir: File,
+    /// The index has had subdirectories. The brick never removes them.
+    has_index_parts: bool,
     /// Of the file system; `None`: they could not be measured.
     limits: Option<Limits>,
     /// See [`BrickStore::is_incomplete`].
@@ -139,6 +141,11 @@ impl DirStore {
     }
 }
 
+/// Always false on a file system that does not count them.
+fn has_subdirectories(dir: &File) -> bool {
+    dir.metadata().is_ok_and(|found| found.nlink() > 2)
+}
+
 impl AsRawFd for DirStore {
     fn as_raw_fd(&self) -> RawFd {
         self.queue.ready_fd().as_raw_fd()
@@ -162,7 +169,9 @@ impl BrickStore for DirStore {
 
     fn intact(&mut self) -> bool {
         self.creator.invalidate();
-        let intact = self.is_intact().unwrap_or(false);
+        let has_parts = has_subdirectories(&self.index_dir);
+        self.has_index_parts |= has_parts;
+        let intact = has_parts == self.has_index_parts && self.is_intact().unwrap_or(false);
         if !intact {
             self.index.forget_all();
         }

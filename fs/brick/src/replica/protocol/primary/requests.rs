@@ -2,7 +2,7 @@
 
 use super::Primary;
 use super::appends::Retry;
-use super::seals::{broken_entries, broken_objects, find_again, is_unverified_pointer, may_have_lost_name};
+use super::seals::{broken_entries, broken_objects, broken_parents, find_again, is_unverified_pointer, may_have_lost_name};
 use crate::checksums::FileBlocks;
 use crate::replica::guards::snapshots::{names_hidden, objects, retire};
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
@@ -139,6 +139,7 @@ impl Primary {
                 _ => {}
             };
         }
+        cx.take_broken_seals();
         let behind = objects_behind(cx, &r.fop);
         if behind.iter().any(|attr| cx.order.blocked(ticket, attr.gfid)) {
             return cx.tasks.insert(ticket, Task::Change(r, confirmed));
@@ -147,7 +148,7 @@ impl Primary {
             cx.order.done(ticket);
             return self.answer_unapplied(cx, &r, Err(Errno::ENOENT));
         }
-        let broken = broken_objects(cx, &r.fop, &behind);
+        let broken = [broken_parents(cx, &r.fop), broken_objects(cx, &r.fop, &behind)].concat();
         if self.repairs_first(cx, &r, broken) {
             return cx.order.done(ticket);
         }
@@ -251,6 +252,9 @@ impl Primary {
             // The disk has failed, so the other bricks take over.
             cx.note_damage(format!("the disk refused a change: {e}"));
             self.pipeline.health.step_down(cx.others());
+            return self.pipeline.busy(cx, r);
+        }
+        if e == Errno::ENOENT && find_again(cx, r) {
             return self.pipeline.busy(cx, r);
         }
         if e == Errno::ENOENT && may_have_lost_name(cx, &r.fop) {

@@ -5,8 +5,8 @@ use crate::replica::guards::snapshots::names_hidden;
 use crate::replica::paths::Names;
 use crate::replica::verify::{access, confirm::Purpose, first_use::FirstUse};
 use crate::replica::{ClientRequest, Cx, ReplicaError};
-use crate::store::seals::{SealCall, SealReturn};
-use crate::touches::named_objects;
+use crate::store::seals::{Evidence, SealCall, SealReturn};
+use crate::touches::{is_change, named_objects};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::intent::UNCACHED;
@@ -41,27 +41,39 @@ pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop, checks_names: bool) -> Vec<
     broken
 }
 
+/// The directories of a change in which the lookup of its names has just met a gfid that may be wrong.
+pub(super) fn broken_parents(cx: &mut Cx, fop: &Fop) -> Vec<Gfid> {
+    let mut broken = cx.take_broken_seals();
+    broken.retain(|gfid| fop.names().any(|(dir, _)| dir == *gfid));
+    broken
+}
+
 /// Whether a name that a change has not found may come back with another brick.
 pub(super) fn may_have_lost_name(cx: &mut Cx, fop: &Fop) -> bool {
     cx.awaits_second_copy() && fop.names().any(|(dir, _)| cx.has_wrong_names(dir))
 }
 
-/// A mount's query has not found its object, and no second brick can confirm that. Returns whether the object had only lost its gfid or
+/// A mount's request has not found an object, and no second brick can confirm that. Returns whether the object had only lost its gfid or
 /// its entry in the index, and has that back.
 pub(super) fn find_again(cx: &mut Cx, r: &ClientRequest) -> bool {
-    let (Fop::Open { gfid, .. } | Fop::ReadDir { gfid, .. } | Fop::ReadLink { gfid } | Fop::ListXattr { gfid }) = r.fop else {
-        return false;
-    };
-    if cx.group.in_sync.len() > 1 || cx.format_level < FormatLevel::V5 || r.fence == UNCACHED || cx.attr(gfid).is_ok() {
+    let needs_object =
+        is_change(&r.fop) || matches!(r.fop, Fop::Open { .. } | Fop::ReadDir { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. });
+    if !needs_object || cx.group.in_sync.len() > 1 || cx.format_level < FormatLevel::V5 || r.fence == UNCACHED {
         return false;
     }
-    cx.store.seals().map(|seals| seals.execute(&SealCall::Inspect { gfid, lists: false }));
-    cx.attr(gfid).is_ok() || Names::default().parent_of(cx, gfid).is_some()
+    named_objects(&r.fop).any(|gfid| {
+        // Both restore what they find.
+        cx.attr(gfid).is_err() && (inspect(cx, gfid).is_some() || Names::default().parent_of(cx, gfid).is_some()) && cx.attr(gfid).is_ok()
+    })
+}
+
+fn inspect(cx: &mut Cx, gfid: Gfid) -> Option<Evidence> {
+    let Ok(SealReturn::Evidence(found)) = cx.store.seals()?.execute(&SealCall::Inspect { gfid, lists: false }) else { return None };
+    Some(found)
 }
 
 fn has_seal(cx: &mut Cx, gfid: Gfid) -> bool {
-    let found = cx.store.seals().map(|seals| seals.execute(&SealCall::Inspect { gfid, lists: false }));
-    matches!(found, Some(Ok(SealReturn::Evidence(found))) if found.seal.is_some())
+    inspect(cx, gfid).is_some_and(|found| found.seal.is_some())
 }
 
 /// Whether a lookup has found a pointer that nothing verifies, and that its mount is about to remove if it leads nowhere.

@@ -89,7 +89,7 @@ impl Creator {
         node.xattrs.extend((!is_pointer && !label.is_empty()).then(|| (XATTR_LABEL, label.to_vec())));
         let (dir, name) = (&*index.parent_dir(parent)?, &*index.far.path_to_change(parent, name)?);
         if !self.create_from_template(index, durability, (parent, dir, name), &node) {
-            if let Some((gfid, stat)) = index.entry(dir, name)? {
+            if let Some((gfid, stat)) = super::entry::object(index, (parent, dir, name))? {
                 // The same request again, because the first reply was lost.
                 self.was_repeated = gfid == node.gfid && sys::kind(&stat) == node.kind;
                 return if self.was_repeated { Ok(sys::attr(gfid, &stat)) } else { Err(Errno::EEXIST) };
@@ -333,7 +333,7 @@ pub fn link(index: &mut Index, durability: &mut Durability, gfid: Gfid, (parent,
         other => other?,
     };
     refuse_pointer(index, gfid, &stat, None, None)?;
-    if let Some((existing, stat)) = index.entry(&dir, name)? {
+    if let Some((existing, stat)) = super::entry::object(index, (parent, &dir, name))? {
         return if existing == gfid { Ok(sys::attr(gfid, &stat)) } else { Err(Errno::EEXIST) };
     }
     durability.note(&[parent.bucket(), gfid.bucket()])?;

@@ -1,11 +1,10 @@
 //! From a gfid to the object: the index, the places of directories, and the descriptors kept open.
 
-use super::Entry;
-use super::far::{Far, name_of};
+use super::far::Far;
 use super::listing::Listings;
 use crate::hints::HintCache;
 use crate::store::dir::held::Held;
-use crate::store::dir::seal::{digests, findings::Findings, record::Record, sealer::Sealer};
+use crate::store::dir::seal::{findings::Findings, reindex::restore_open_dir, sealer::Sealer};
 use crate::store::dir::sums::Companions;
 use crate::store::dir::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, if_any};
@@ -322,8 +321,15 @@ impl Index {
     }
 
     /// A directory's descriptor. `ENOENT` when the index has no such directory, or when it is not where the
-    /// index says.
+    /// index says. A sealed one that was found by name is entered again.
     pub fn dir(&mut self, gfid: Gfid) -> Res<Arc<File>> {
+        match (self.hints.get(gfid), self.indexed_dir(gfid)) {
+            (Some(open), Err(Errno::ENOENT)) => restore_open_dir(self, &open).and_then(|()| self.indexed_dir(gfid)),
+            (_, found) => found,
+        }
+    }
+
+    fn indexed_dir(&mut self, gfid: Gfid) -> Res<Arc<File>> {
         let mut chain: Vec<(Gfid, Vec<u8>)> = Vec::new();
         let mut at = gfid;
         let mut dir = loop {
@@ -481,63 +487,6 @@ impl Index {
     pub fn attr(&mut self, gfid: Gfid) -> Res<Attr> {
         let stat = self.linked_file(gfid).map_or_else(|| self.find(gfid).map(|(_, stat)| stat), |(_, stat)| Ok(stat))?;
         Ok(sys::attr(gfid, &stat))
-    }
-
-    /// The object with this name; `None` if there is none, or a foreign one. A file whose link in the index
-    /// was lost gets it back.
-    pub fn entry(&self, dir: &File, name: &[u8]) -> Res<Option<(Gfid, Stat)>> {
-        self.identify(dir, name, sys::stat_opt(dir, name)?)
-    }
-
-    /// As [`Self::entry`], for a caller that has the name's `stat` already.
-    pub fn identify(&self, dir: &File, name: &[u8], stat: Option<Stat>) -> Res<Option<(Gfid, Stat)>> {
-        Ok(self.read_entry(dir, name, stat)?.map(|(record, stat)| (record.gfid, stat)))
-    }
-
-    /// As [`Self::entry`], for one that a client gets. It also verifies a gfid that has no seal and, `with_attr`, a file's size.
-    pub fn shown_entry(&mut self, (parent, dir, name): Entry<'_>, with_attr: bool) -> Res<Option<(Gfid, Stat)>> {
-        let Some((record @ Record { gfid, .. }, stat)) = self.read_entry(dir, name, sys::stat_opt(dir, name)?)? else { return Ok(None) };
-        if record.seal.is_none() && !self.leads_to(gfid, (parent, name_of(name)), &stat) {
-            self.findings.note(parent);
-            // With another object's gfid it would lead to that one. A heal takes it for foreign too.
-            if self.find(gfid).is_ok_and(|(_, owner)| !sys::is_same_inode(&owner, &stat)) {
-                return Ok(None);
-            }
-        }
-        // An unreadable header fails the file's reads, not its directory's listing.
-        let has_size = with_attr && sys::kind(&stat) == FileKind::File;
-        let recorded = if has_size { record.size(At::Path(dir, name)).unwrap_or_default() } else { None };
-        if recorded.is_some_and(|size| size != stat.st_size.cast_unsigned()) {
-            self.findings.note_resized(gfid);
-        }
-        Ok(Some((gfid, stat)))
-    }
-
-    /// Whether the index has this gfid for the object that has this name and `stat`.
-    fn leads_to(&self, gfid: Gfid, (parent, name): (Gfid, &[u8]), stat: &Stat) -> bool {
-        if sys::is_dir(stat) {
-            self.places(gfid).is_ok_and(|places| places.contains(&DirPlace::At(parent, name.to_vec())))
-        } else {
-            self.leaf(gfid).is_ok_and(|(_, indexed)| sys::is_same_inode(&indexed, stat))
-        }
-    }
-
-    fn read_entry(&self, dir: &File, name: &[u8], stat: Option<Stat>) -> Res<Option<(Record, Stat)>> {
-        let Some(stat) = stat else { return Ok(None) };
-        let Some(record @ Record { gfid, .. }) = if_any(Record::read(At::Path(dir, name)))?.flatten() else { return Ok(None) };
-        if digests::contradict(&record, At::Path(dir, name), &stat, false) || self.sealer.has_lost_write(&record) {
-            self.findings.note(gfid);
-        }
-        if stat.st_nlink == 1 && !sys::is_dir(&stat) {
-            let path = leaf_path(gfid);
-            return match self.in_bucket(gfid, |private| sys::link(dir, name, private, &path)) {
-                Ok(()) => Ok(Some((record, sys::stat_at(dir, name)?))),
-                // The index has another object under this gfid: this one is a copy that somebody made.
-                Err(Errno::EEXIST) => Ok(None),
-                Err(e) => Err(e),
-            };
-        }
-        Ok(Some((record, stat)))
     }
 
     pub const fn may_have_orphans(&self) -> bool {

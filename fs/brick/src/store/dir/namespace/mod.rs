@@ -2,6 +2,7 @@
 
 pub mod attributes;
 pub mod create;
+mod entry;
 pub mod far;
 pub mod foreign;
 pub mod index;

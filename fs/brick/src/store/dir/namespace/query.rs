@@ -1,8 +1,8 @@
 //! Lookups, listings and the other operations that only read metadata.
 
-use super::far;
 use super::index::{Index, Obj, leaf_path};
 use super::pointer::pointer_at;
+use super::{entry, far};
 use crate::hints::for_each_subdir;
 use crate::store::dir::seal::{check_lookup, sealer::entry_hash};
 use crate::store::dir::sys::{self, At, Res};
@@ -32,7 +32,7 @@ pub fn query(index: &mut Index, fop: &Fop) -> FopResult {
             check::name_of_query(*parent, name)?;
             let dir = index.hint(*parent).map_or_else(|| index.parent_dir(*parent), Ok)?;
             let name = &*index.far.path(*parent, name)?;
-            let found = index.shown_entry((*parent, &dir, name), true)?;
+            let found = entry::shown(index, (*parent, &dir, name), true)?;
             check_lookup(index, *parent, far::name_of(name), found.map(|(gfid, _)| gfid));
             let (gfid, stat) = found.ok_or(Errno::ENOENT)?;
             if sys::is_dir(&stat) {
@@ -113,7 +113,7 @@ fn read_dir(index: &mut Index, gfid: Gfid, dir: &Arc<File>, cookie: u64, bytes: 
             return Ok(Reply::Entries { entries, end: false });
         }
         // What vanished meanwhile, or is not ours, is left out.
-        if let Some((id, stat)) = index.shown_entry((gfid, dir, &raw.name), plus)? {
+        if let Some((id, stat)) = entry::shown(index, (gfid, dir, &raw.name), plus)? {
             index.sealer.is_on.then(|| index.findings.known().insert(gfid, far::name_of(&raw.name), Some(id)));
             let (gfid, kind, attr) = match pointer_at(dir, &raw.name, &stat)? {
                 Some(Pointer { to, kind }) => (to, kind, None),

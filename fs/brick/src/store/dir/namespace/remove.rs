@@ -4,7 +4,7 @@
 use super::foreign::displace;
 use super::index::{DirPlace, Index, leaf_path, orphan_path};
 use super::pointer::{end, pointer_at};
-use super::{Name, touch};
+use super::{Name, entry, touch};
 use crate::store::check;
 use crate::store::dir::durability::Durability;
 use crate::store::dir::seal::sealer::entry_hash;
@@ -39,7 +39,7 @@ impl Remover {
     pub fn remove(&self, index: &mut Index, durability: &mut Durability, fop: &Fop, (parent, name): Name<'_>, time: TimeSpec) -> Res<()> {
         check::name(parent, name)?;
         let (dir, name) = (index.parent_dir(parent)?, &*index.far.path_to_change(parent, name)?);
-        let (gfid, stat) = index.entry(&dir, name)?.ok_or(Errno::ENOENT)?;
+        let (gfid, stat) = entry::object(index, (parent, &dir, name))?.ok_or(Errno::ENOENT)?;
         let is_dir = sys::is_dir(&stat);
         match fop {
             Fop::Leave { gfid: expected, .. } if *expected != gfid => return Err(Errno::ENOENT),
@@ -89,8 +89,8 @@ impl Remover {
         check::name(new_parent, new_name)?;
         let (dir, new_dir) = (&*index.parent_dir(parent)?, &*index.parent_dir(new_parent)?);
         let (name, new_name) = (&*index.far.path_to_change(parent, name)?, &*index.far.path_to_change(new_parent, new_name)?);
-        let (source, occupant) = (index.entry(dir, name)?, sys::stat_opt(new_dir, new_name)?);
-        let target = index.identify(new_dir, new_name, occupant)?;
+        let (source, occupant) = (entry::object(index, (parent, dir, name))?, sys::stat_opt(new_dir, new_name)?);
+        let target = entry::identify(index, (new_parent, new_dir, new_name), occupant)?;
         let way = pointer::rename(flags, parent, new_parent, end(dir, name, source.as_ref())?, end(new_dir, new_name, target.as_ref())?)?;
         let (Some(source), false) = (source, way == Way::Stay) else { return Ok(Reply::Done) };
         let mut buckets = vec![parent.bucket(), new_parent.bucket(), source.0.bucket()];

@@ -3,7 +3,7 @@
 use super::create::NewNode;
 use super::foreign::{LOST_AND_FOUND, displace};
 use super::index::{DirPlace, Index, Obj, leaf_path, limbo_path, orphan_path};
-use super::{far, query, remove};
+use super::{entry, far, query, remove};
 use crate::heal::{NameEntry, Place, STRANGER};
 use crate::store::check;
 use crate::store::dir::durability::Durability;
@@ -27,17 +27,15 @@ impl From<DirPlace> for Place {
 pub fn lookup(index: &mut Index, parent: Gfid, dir: &File, path: &[u8]) -> Res<Option<NameEntry>> {
     let Some(stat) = sys::stat_opt(dir, path)? else { return Ok(None) };
     let (name, is_dir) = (far::name_of(path), sys::is_dir(&stat));
-    let gfid = match index.identify(dir, path, Some(stat))? {
+    let gfid = match entry::claimed_gfid(index, dir, path, stat)? {
         // The directory itself shows what its damaged index entry should say.
-        Some((gfid, _)) if is_dir && index.places(gfid) == Err(Errno::EIO) => {
+        Some(gfid) if is_dir && index.places(gfid) == Err(Errno::EIO) => {
             index.set_place(gfid, &[DirPlace::At(parent, name.to_vec())]).map(|()| gfid)?
         }
-        Some((gfid, _)) if is_dir && if_any(index.place(gfid))? == Some(DirPlace::At(parent, name.to_vec())) => gfid,
-        Some((gfid, _)) if !is_dir && index.indexed_leaf(gfid)?.is_some_and(|indexed| is_same_inode(&indexed, &stat)) => gfid,
+        Some(gfid) if is_dir && if_any(index.place(gfid))? == Some(DirPlace::At(parent, name.to_vec())) => gfid,
+        Some(gfid) if !is_dir && index.indexed_leaf(gfid)?.is_some_and(|indexed| is_same_inode(&indexed, &stat)) => gfid,
         // A directory with two names is a corrupt file system, which can neither move nor remove one of them.
-        Some((gfid, _))
-            if is_dir && parent != STRANGER && self::stat(index, gfid).is_ok() && is_same_inode(&index.find(gfid)?.1, &stat) =>
-        {
+        Some(gfid) if is_dir && parent != STRANGER && self::stat(index, gfid).is_ok() && is_same_inode(&index.find(gfid)?.1, &stat) => {
             return Err(Errno::EIO);
         }
         Some(_) if parent != STRANGER => reindex::restore_entry(index, (parent, dir, path), is_dir)?.unwrap_or(STRANGER),
@@ -68,14 +66,13 @@ pub fn stat(index: &mut Index, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
         Obj::Leaf(_) => None,
         Obj::Dir(_) if gfid.is_top() => Some(Place::At { parent: gfid, name: Bytes::new() }),
         Obj::Dir(_) => {
-            let place = index.place(gfid)?;
-            let (dir, name) = resolve(index, gfid, &place)?;
-            // A cached descriptor stays valid when another process moves the directory.
-            if !sys::stat_opt(&dir, &name)?.is_some_and(|found| is_same_inode(&found, &stat)) {
-                index.forget(gfid);
-                return Err(Errno::ENOENT);
-            }
-            Some(place.into())
+            let verify = |index: &mut Index| {
+                let place = index.place(gfid)?;
+                let (dir, name) = resolve(index, gfid, &place)?;
+                if is_same_inode(&sys::stat_at(&dir, &name)?, &stat) { Ok(place) } else { Err(Errno::ENOENT) }
+            };
+            // A cached descriptor stays valid when the directory is moved from outside, or the index loses it.
+            Some(verify(index).inspect_err(|_| index.forget(gfid))?.into())
         }
     };
     Ok((sys::attr(gfid, &stat), place))

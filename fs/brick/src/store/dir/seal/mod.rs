@@ -167,6 +167,11 @@ impl SealStore for DirStore {
         }
         let Ok((obj, stat)) = index.find_hinted(gfid).map_or_else(|| index.find(gfid), Ok) else { return false };
         match (check(index, obj.at(index.private()), &stat), &obj) {
+            // Its descriptor would answer another brick's comparison, although the index has lost it.
+            (_, Obj::Dir(dir)) if is_thorough && repair::stat(index, gfid).err() == Some(Errno::ENOENT) => {
+                let _ = reindex::restore_open_dir(index, dir);
+                true
+            }
             (Some((false, Some(1..))), Obj::Dir(dir)) => is_thorough && far::entries(gfid, dir, 0, 0).next().is_none(),
             (found, _) => found.is_some_and(|(is_broken, _)| is_broken),
         }

@@ -2,14 +2,16 @@
 
 use super::digests;
 use super::record::{BROKEN, Record};
+use crate::heal::STRANGER;
 use crate::store::dir::namespace::index::{DirPlace, Index, leaf_path, open_bucket, parse_name};
 use crate::store::dir::namespace::{Entry, far::name_of, foreign::has_objects, repair};
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::{XATTR_GFID, check};
 use brickraft_vocabulary::fop::{Errno, Gfid, if_any};
+use std::fs::File;
 
 /// Entries of a bucket that are searched for a damaged name.
-const SEARCHED_MAX: usize = 1 << 16;
+pub const SEARCHED_MAX: usize = 1 << 16;
 
 /// The gfid in an object's record, if its seal confirms that.
 fn sealed_gfid(at: At<'_>) -> Res<Option<Gfid>> {
@@ -38,6 +40,39 @@ pub fn restore_entry(index: &mut Index, (parent, dir, path): Entry<'_>, is_dir: 
         return Ok(None);
     };
     enter(index, (parent, dir, path), gfid, is_dir).map(|()| Some(gfid))
+}
+
+/// Enters all sealed objects if the index is empty. What cannot be read is left to a repair.
+pub fn rebuild_if_empty(index: &mut Index, index_dir: &File) {
+    const PAGE: usize = 1024;
+    let is_empty = sys::entries(index_dir, 0, 0).next().is_none();
+    let mut pending = if is_empty { vec![(Gfid::ROOT, 0), (Gfid::FAR, 0)] } else { Vec::new() };
+    while let Some((dir, cookie)) = pending.pop() {
+        match repair::entries(index, dir, cookie, PAGE) {
+            Ok((entries, next)) => {
+                pending.extend((next != 0).then_some((dir, next)));
+                pending.extend(entries.iter().filter(|entry| entry.is_dir && entry.gfid != STRANGER).map(|entry| (entry.gfid, 0)));
+            }
+            Err(error) => tracing::warn!(path = %index.path().display(), %dir, %error, "cannot list a directory to rebuild the index"),
+        }
+    }
+}
+
+/// As [`restore_entry`], for an open directory, and for those above it.
+pub fn restore_open_dir(index: &mut Index, dir: &File) -> Res<()> {
+    let (above, stat) = (sys::open_dir(dir, b"..")?, sys::stat_fd(dir)?);
+    let parent = sealed_gfid(At::Fd(dir))?.and(At::Fd(&above).gfid()?).ok_or(Errno::ENOENT)?;
+    if if_any(index.dir(parent))?.is_none() {
+        restore_open_dir(index, &above)?;
+    }
+    let above = index.dir(parent)?;
+    for entry in sys::entries(&*above, 0, sys::LIST_BYTES_MAX).take(SEARCHED_MAX) {
+        let name = entry?.name;
+        if sys::is_same_inode(&sys::stat_at(&above, &name)?, &stat) {
+            return restore_entry(index, (parent, &above, &name), true).map(drop);
+        }
+    }
+    Ok(())
 }
 
 fn enter(index: &mut Index, (parent, dir, path): Entry<'_>, gfid: Gfid, is_dir: bool) -> Res<()> {

@@ -8,7 +8,7 @@ use crate::checksums::layout::new_header;
 use crate::store::XATTR_CHECKSUMS;
 use crate::store::dir::namespace::far::name_of;
 use crate::store::dir::sys::{self, At, Res};
-use crate::store::seals::{Digests, Seal, Stamp, name_hash};
+use crate::store::seals::{Digests, FIRST_VERSION, Seal, Stamp, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use std::fs::File;
 
@@ -38,8 +38,9 @@ impl Sealer {
     fn write_stamped(&self, at: At<'_>, mut record: Record) -> Res<()> {
         let Some(seal) = &mut record.seal else { return record.write(at) };
         seal.version = match self.stamp {
-            Stamp::Operation(version) if !self.versions.contradicts(record.gfid, seal.version) => version,
-            Stamp::Operation(_) | Stamp::Keep => return record.write(at),
+            _ if self.versions.contradicts(record.gfid, seal.version) => return record.write(at),
+            Stamp::Operation(version) => version,
+            Stamp::Keep => return record.write(at),
             Stamp::Unknown => 0,
         };
         seal.is_unconfirmed = !self.versions.is_confirmed(record.gfid);
@@ -52,9 +53,16 @@ impl Sealer {
 
     /// See [`SealCall::TakeVersion`](crate::store::seals::SealCall::TakeVersion).
     pub fn take_version(&self, at: At<'_>, source: Seal) -> Res<()> {
-        let is_behind = |own: Seal| own.version < source.version && (own.digests, own.names) == (source.digests, source.names);
-        let record = Record::read(at)?.filter(|record| record.seal.is_some_and(is_behind));
-        record.map_or(Ok(()), |record| self.write(at, &Record { seal: Some(source), ..record }))
+        let Some(record @ Record { seal: Some(own), .. }) = Record::read(at)? else { return Ok(()) };
+        let has_other_names = own.names.zip(source.names).is_some_and(|(ours, theirs)| ours != theirs);
+        let seal = match own.version {
+            version if version >= source.version => return Ok(()),
+            _ if (own.digests, own.names) == (source.digests, source.names) => source,
+            // The heal has compared only the names that have changed, and the others may be from before a lost write.
+            0 if has_other_names && !source.is_unconfirmed => Seal { version: FIRST_VERSION, ..own },
+            _ => return Ok(()),
+        };
+        self.write(at, &Record { seal: Some(seal), ..record })
     }
 
     /// Gives its gfid to a new object, which has no names and no extended attributes yet.

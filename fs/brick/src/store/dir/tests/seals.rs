@@ -1,7 +1,7 @@
 //! Seals and held objects.
 
 use super::*;
-use crate::store::seals::{Evidence, NameCheck, Retention, SealCall, SealReturn, SealStore, Stamp};
+use crate::store::seals::{Evidence, FIRST_VERSION, NameCheck, Retention, Seal, SealCall, SealReturn, SealStore, Stamp};
 use std::os::unix::fs::PermissionsExt;
 
 fn evidence(b: &mut InDir, gfid: Gfid) -> Evidence {
@@ -20,8 +20,14 @@ fn chown(gfid: Gfid) -> Fop {
 }
 
 fn sealed() -> InDir {
+    filled(true)
+}
+
+fn filled(has_seals: bool) -> InDir {
     let mut b = new();
-    b.store().enable();
+    if has_seals {
+        b.store().enable();
+    }
     let dirs = [mkdir(Gfid::ROOT, "d", id(1)), mkdir(id(1), "sub", id(2))];
     for fop in dirs.into_iter().chain([create(id(1), "f", id(3)), create(Gfid::ROOT, "g", id(4)), set_xattr(id(3), "user.a")]) {
         b.store().apply(&fop, &CTX).unwrap();
@@ -127,9 +133,24 @@ fn a_copy_that_has_lost_a_write_stays_behind_through_later_changes() {
     rustix::fs::removexattr(&file, "user.lost").unwrap();
     rustix::fs::setxattr(&file, crate::store::XATTR_GFID, &record[..len], rustix::fs::XattrFlags::empty()).unwrap();
     apply(&mut b, 3, "user.c");
+    *b.store().stamp() = Stamp::Unknown;
+    b.store().heal_set_xattr(id(3), b"user.healed", Some(b"value")).unwrap();
     let found = evidence(&mut b, id(3));
     assert_eq!((found.is_verified(), found.recorded().version, found.has_lost_write), (true, 1, true));
     assert!(b.store().is_broken(id(3), false));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_healed_directory_whose_names_still_differ_loses_against_a_confirmed_source() {
+    for (difference, is_unconfirmed, expected) in [(0, true, 7), (1, false, FIRST_VERSION), (1, true, 0)] {
+        let mut b = sealed();
+        let own = evidence(&mut b, id(1)).recorded();
+        let source = Seal { version: 7, is_unconfirmed, names: own.names.map(|sum| sum ^ difference), ..own };
+        b.store().execute(&SealCall::TakeVersion { gfid: id(1), source }).unwrap();
+        let found = evidence(&mut b, id(1));
+        assert_eq!((found.is_verified(), found.recorded().version), (true, expected));
+    }
 }
 
 #[test]
@@ -143,33 +164,96 @@ fn a_name_that_is_lost_after_its_directory_was_verified_is_missed() {
     assert_eq!((b.store().take_broken(), b.store().check_names(id(1))), (vec![id(1)], NameCheck::Wrong));
 }
 
+fn forge_gfid(b: &InDir, path: &str, gfid: Gfid) {
+    let (path, mut record) = (b.path().join(path), [0; 64]);
+    let len = rustix::fs::getxattr(&path, crate::store::XATTR_GFID, &mut record).unwrap();
+    record[..16].copy_from_slice(&gfid.0);
+    rustix::fs::setxattr(&path, crate::store::XATTR_GFID, &record[..len], rustix::fs::XattrFlags::empty()).unwrap();
+}
+
 #[test]
 #[ignore = "needs root"]
-fn a_gfid_without_a_seal_is_checked_against_the_index() {
-    for (entry, forged) in [("f", id(4)), ("f", id(9)), ("sub", id(1)), ("sub", id(9))] {
-        let mut b = new();
-        for fop in [mkdir(Gfid::ROOT, "d", id(1)), mkdir(id(1), "sub", id(2)), create(id(1), "f", id(3)), create(Gfid::ROOT, "g", id(4))] {
-            b.store().apply(&fop, &CTX).unwrap();
+fn a_wrong_gfid_is_reported_and_replaced_from_the_index() {
+    // The index is searched in the directory's bucket.
+    let [file, dir] = [7, 8].map(|byte| Gfid::in_bucket(id(1).bucket(), [byte; 14]));
+    let listing = |plus| Fop::ReadDir { gfid: id(1), cookie: 0, bytes: 4096, plus };
+    let cases = [("a", file, id(4)), ("a", file, id(9)), ("b", dir, id(1)), ("b", dir, id(9)), ("f", id(3), id(4))];
+    for (has_seals, (entry, right, forged)) in [false, true].into_iter().flat_map(|has_seals| cases.map(|case| (has_seals, case))) {
+        for query in [Fop::Lookup { parent: id(1), name: name(entry) }, listing(false), listing(true)] {
+            let mut b = filled(has_seals);
+            [create(id(1), "a", file), mkdir(id(1), "b", dir)].iter().for_each(|fop| _ = b.store().apply(fop, &CTX).unwrap());
+            let ask = |b: &mut InDir| {
+                let shown = match b.store().query(&query) {
+                    Ok(Reply::Entries { entries, .. }) => entries.iter().find(|found| found.name == entry).map(|found| found.gfid),
+                    other => other.ok().as_ref().and_then(Reply::object),
+                };
+                (shown, b.store().take_broken().contains(&id(1)))
+            };
+            assert_eq!(ask(&mut b), (Some(right), false));
+            forge_gfid(&b, &format!("d/{entry}"), forged);
+            // Without a seal, it may be the index that is wrong about a gfid of no object.
+            let expected = if forged == id(9) && !has_seals { Some(forged) } else { Some(right).filter(|_| entry != "f") };
+            assert_eq!(ask(&mut b), (expected, true), "{entry} as {forged}, seals: {has_seals}, {query:?}");
         }
-        let listing = |plus| Fop::ReadDir { gfid: id(1), cookie: 0, bytes: 4096, plus };
-        let queries = [Fop::Lookup { parent: id(1), name: name(entry) }, listing(false), listing(true)];
-        let shows = |answer| match answer {
-            Ok(Reply::Entries { entries, .. }) => entries.iter().any(|found| found.name == entry),
-            other => other.is_ok(),
-        };
-        let found = |b: &mut InDir| queries.each_ref().map(|fop| (shows(b.store().query(fop)), b.store().take_broken()));
-        assert!(found(&mut b).iter().all(|(is_shown, broken)| *is_shown && broken.is_empty()));
-        let path = b.path().join("d").join(entry);
-        rustix::fs::setxattr(&path, crate::store::XATTR_GFID, &forged.0, rustix::fs::XattrFlags::empty()).unwrap();
-        assert_eq!(found(&mut b).to_vec(), vec![(forged == id(9), vec![id(1)]); 3], "{entry} as {forged}");
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_change_of_an_entry_with_a_wrong_gfid_leaves_that_object_alone() {
+    let changes = [Fop::Unlink { parent: id(1), name: name("f") }, rename(id(1), "new", id(1), "f", 0)];
+    for (has_seals, change) in [false, true].into_iter().flat_map(|has_seals| changes.each_ref().map(|change| (has_seals, change))) {
+        let mut b = filled(has_seals);
+        b.store().apply(&create(id(1), "new", id(5)), &CTX).unwrap();
+        forge_gfid(&b, "d/f", id(4));
+        let _ = b.store().apply(change, &CTX);
+        assert_eq!(b.store().heal_stat(id(4)).map(|(attr, _)| attr.nlink), Ok(1), "{change:?}, seals: {has_seals}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_open_directory_does_not_hide_that_the_index_has_lost_it() {
+    let mut b = sealed();
+    assert!(b.store().query(&Fop::Open { gfid: id(2), flags: 0 }).is_ok() && !b.store().is_broken(id(2), true));
+    std::fs::remove_file(b.path().join(format!(".brickraft/index/00/02/{}.dir", id(2)))).unwrap();
+    assert!(b.store().query(&Fop::GetAttr { gfid: id(2) }).is_ok() && b.store().is_broken(id(2), true));
+    assert!(b.store().heal_stat(id(2)).is_ok());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_emptied_index_is_noticed_and_rebuilt_from_the_seals() {
+    let mut b = sealed();
+    assert!(b.store().intact());
+    std::fs::remove_dir_all(b.path().join(".brickraft/index/00")).unwrap();
+    // Btrfs does not count subdirectories.
+    let is_counted = std::os::unix::fs::MetadataExt::nlink(&b.path().metadata().unwrap()) > 1;
+    assert_eq!(b.store().intact(), !is_counted);
+    b.reopen();
+    assert!(b.store().intact() && (1..=4).all(|number| b.store().heal_stat(id(number)).is_ok()));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn directories_that_were_found_by_name_return_to_the_index() {
+    let mut b = sealed();
+    b.reopen();
+    b.store().enable();
+    std::fs::remove_dir_all(b.path().join(".brickraft/index/00")).unwrap();
+    for (parent, entry) in [(Gfid::ROOT, "d"), (id(1), "sub")] {
+        b.store().query(&Fop::Lookup { parent, name: name(entry) }).unwrap();
+    }
+    b.store().apply(&create(id(2), "new", id(5)), &CTX).unwrap();
+    assert!(b.path().join("d/sub/new").exists() && b.store().heal_stat(id(1)).is_ok());
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_pointer_with_another_text_is_not_followed_and_can_be_removed() {
     let (mut b, parent, kind) = (sealed(), Gfid::ROOT, FileKind::File);
-    for (text, gfid, to) in [("p", id(5), id(6)), ("q", id(7), id(8))] {
+    for (text, byte, to) in [("p", 5, id(6)), ("q", 7, id(8))] {
+        let gfid = Gfid::in_bucket(parent.bucket(), [byte; 14]);
         b.store().apply(&Fop::Point { parent, name: name(text), gfid, to, kind }, &CTX).unwrap();
     }
     // The link with the text of `q` gets the seal of `p`.
