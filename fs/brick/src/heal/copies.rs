@@ -44,6 +44,8 @@ pub(crate) struct Observation {
     pub evidence: Evidence,
     /// The disk cannot read it, or its size or data do not match their checksums.
     pub has_errors: bool,
+    /// A directory has entries that are not in the index, such as a renamed subdirectory that a repair has created again.
+    pub has_foreign_names: bool,
     content: u128,
     matches_signature: bool,
     /// A file's size is not the recorded one, which a crash may explain.
@@ -95,8 +97,8 @@ impl Observation {
         };
         self.info = cx.stat(cx.source, gfid).await?;
         if self.is(FileKind::Dir) {
-            let sum = seals::sum_of_names(cx, cx.source, gfid).await?;
-            (self.evidence.names, self.content) = (Some(sum), sum.into());
+            let (sum, has_foreign) = seals::list_names(cx, cx.source, gfid).await?;
+            (self.evidence.names, self.content, self.has_foreign_names) = (Some(sum), sum.into(), has_foreign);
         } else if self.is(FileKind::File) && reads_data {
             self.read_data(cx, gfid).await?;
         }

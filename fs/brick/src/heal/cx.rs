@@ -44,10 +44,10 @@ pub(super) struct State {
     pub unknown_to_seal: BTreeSet<(Gfid, NameEntry)>,
     /// The source's damaged directories from which a directory is to be moved, and whether their names have been compared since.
     pub reviewed: BTreeMap<Gfid, bool>,
-    /// The source's directories that have got names back.
-    pub refilled: BTreeSet<Gfid>,
-    /// For those whose imbalance no set of names has explained: what is left of it.
-    pub unexplained: BTreeMap<Gfid, u64>,
+    /// The source's directories whose names were corrected, with the sum of those names. Their seals follow at the end.
+    pub corrected: BTreeMap<Gfid, u64>,
+    /// The source has a directory whose imbalance no set of names has explained.
+    pub has_unexplained_names: bool,
     /// The source's directories whose names were copied although they contradict their seals.
     pub unbalanced: BTreeSet<Gfid>,
     /// Its files that are being copied although they are longer than recorded.

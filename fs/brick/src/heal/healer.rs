@@ -178,7 +178,7 @@ impl Healer {
         Self::with(direction, plan, names, (peers, Absence::default()), None)
     }
 
-    /// The first round for a brick that returns.
+    /// A round for a brick that returns.
     pub(crate) fn of_return(plan: HealPlan, names: ChangedNames, peers: Peers, absence: Absence) -> Self {
         Self::with(Direction::Push, plan, names, (peers, absence), None)
     }

@@ -126,8 +126,7 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     cx.counts().objects_restored += 1;
     lock(&cx.restored).insert(gfid);
     cx.touch(parent);
-    cx.state().refilled.insert(parent);
-    cx.state().unexplained.entry(parent).and_modify(|rest| *rest ^= name_hash(&name, gfid));
+    *cx.state().corrected.entry(parent).or_default() ^= if parent == dir { name_hash(&found.name, gfid) } else { 0 };
     cx.state().missed_by_seal.remove(&(dir, found.clone()));
     if found.is_dir {
         names_below(cx, gfid).await?;
@@ -165,7 +164,7 @@ pub(super) fn note_nameless(cx: &Cx, gfid: Gfid) {
 /// name, so it is held, and thereby reported.
 pub(super) async fn hold_nameless(cx: &Cx) -> Result<(), Errno> {
     let nameless = std::mem::take(&mut cx.state().nameless);
-    let has_lost_names = !lock(&cx.restored).is_empty() || !cx.state().unexplained.is_empty();
+    let has_lost_names = !lock(&cx.restored).is_empty() || cx.state().has_unexplained_names;
     for gfid in nameless.into_iter().filter(|_| has_lost_names) {
         hold_if_nameless(cx, gfid).await?;
     }

@@ -78,8 +78,8 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
     let is_current = unmet.is_some() && cx.is_unchanged(gfid);
     let standing = if has_lost_write || is_current { Standing::Current } else { Standing::Stale };
     let Some(verdict) = judge(&[candidate(&ours, Standing::Source), candidate(&theirs, standing)]) else {
-        if ours.is_unreadable() && theirs.is_unreadable() {
-            // Neither is known to be right, so both stay.
+        if (ours.is_unreadable() && theirs.is_unreadable()) || (!cx.peers.is_target_stale && theirs.is_verified()) {
+            // Both stay if neither is known to be right, or until the repair between copies in sync.
             return Ok(Proof { permit: None, unmet: None });
         }
         // Otherwise the source may have lost a change that the target never got.
@@ -263,12 +263,12 @@ fn subset_with_sum(hashes: &[u64], sum: u64) -> Option<Vec<usize>> {
 /// Looks for the `missing` and `added` names that the source's seal contradicts. Returns how long the other missing ones are held.
 async fn explain_imbalance(cx: &Cx, dir: Gfid, found: &Evidence, missing: &[&NameEntry], added: &[&NameEntry]) -> Result<Retention, Errno> {
     let hashes: Vec<_> = missing.iter().chain(added).map(|entry| name_hash(&entry.name, entry.gfid)).collect();
-    let sum = found.imbalance().unwrap_or_default();
+    let sum = found.imbalance().unwrap_or_default() ^ cx.state().corrected.get(&dir).copied().unwrap_or_default();
     let Some(wrong) = subset_with_sum(&hashes[..missing.len()], sum).or_else(|| subset_with_sum(&hashes, sum)) else {
-        cx.state().unexplained.entry(dir).or_insert(sum);
-        // A name of a file that has others would go without a trace.
-        for &entry in missing.iter().filter(|entry| !entry.is_dir && added.iter().all(|new| new.gfid != entry.gfid)) {
-            if cx.stat(cx.source, entry.gfid).await?.is_some() {
+        cx.state().has_unexplained_names = true;
+        // A deletion is a change of its object. And a name of a file that has others would go without a trace.
+        for &entry in missing.iter().filter(|entry| added.iter().all(|new| new.gfid != entry.gfid)) {
+            if cx.is_unchanged(entry.gfid) || (!entry.is_dir && cx.stat(cx.source, entry.gfid).await?.is_some()) {
                 cx.state().missed_by_seal.insert((dir, entry.clone()));
             }
         }
@@ -293,14 +293,14 @@ async fn explain_imbalance(cx: &Cx, dir: Gfid, found: &Evidence, missing: &[&Nam
 pub(super) async fn remove_unknown_names(cx: &Cx) -> Result<(), Errno> {
     let unknown = std::mem::take(&mut cx.state().unknown_to_seal);
     for (parent, entry @ NameEntry { gfid, .. }) in unknown {
-        let name = entry.name.clone();
+        let (name, hash) = (entry.name.clone(), name_hash(&entry.name, gfid));
         if entry.is_dir || cx.ask(HealCall::Lookup { parent, name: name.clone() }).await != Ok(HealReturn::Entry(Some(entry))) {
             continue;
         }
         seals::call(cx, cx.source, SealCall::Retain { gfids: vec![gfid], retention: Retention::Permanent }).await?;
         // The removal fails while it has other names.
         cx.ask(HealCall::Batch(vec![HealCall::Unlink { parent, name }, HealCall::Remove { gfid }])).await?;
-        cx.state().refilled.insert(parent);
+        *cx.state().corrected.entry(parent).or_default() ^= hash;
         cx.touch(parent);
         cx.look_at(gfid, false);
     }

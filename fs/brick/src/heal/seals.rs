@@ -50,13 +50,19 @@ pub(super) async fn recorded_size(cx: &Cx, side: Side, gfid: Gfid) -> Result<Opt
 }
 
 pub(super) async fn sum_of_names(cx: &Cx, side: Side, dir: Gfid) -> Result<u64, Errno> {
-    let (mut sum, mut cookie, mut last) = (0, 0, super::tree::Names::new());
+    Ok(list_names(cx, side, dir).await?.0)
+}
+
+/// The sum of a directory's names, and whether it also has foreign ones.
+pub(super) async fn list_names(cx: &Cx, side: Side, dir: Gfid) -> Result<(u64, bool), Errno> {
+    let (mut sum, mut has_foreign, mut cookie, mut last) = (0, false, 0, super::tree::Names::new());
     loop {
         let (names, next) = some_entries(cx, side, dir, cookie).await?;
+        has_foreign |= names.values().any(|entry| entry.gfid == STRANGER);
         let new = names.values().filter(|entry| entry.gfid != STRANGER && !last.contains_key(&entry.name));
         sum = new.fold(sum, |sum, entry| sum ^ name_hash(&entry.name, entry.gfid));
         if next == 0 {
-            return Ok(sum);
+            return Ok((sum, has_foreign));
         }
         (cookie, last) = (next, names);
     }
@@ -108,14 +114,17 @@ pub(super) async fn take_version(cx: &Cx, side: Side, gfid: Gfid, source: &Evide
     Ok(())
 }
 
-/// Seals the names of a directory that a heal has made right, except for names whose sum is `still_wrong`.
-pub(super) async fn renew_names(cx: &Cx, side: Side, dir: Gfid, still_wrong: u64) -> Result<(), Errno> {
+/// Seals the names of a directory that a heal has made right. If it has only `corrected` those with this sum, the rest of an imbalance
+/// stays. Returns whether there is one.
+pub(super) async fn renew_names(cx: &Cx, side: Side, dir: Gfid, corrected: Option<u64>) -> Result<bool, Errno> {
     let found = inspect_fully(cx, side, dir, true).await?;
+    // A seal that has gone back together with the names never showed their loss.
+    let still_wrong = found.imbalance().filter(|sum| *sum != 0).zip(corrected).map_or(0, |(sum, corrected)| sum ^ corrected);
     let names = found.names.map(|sum| sum ^ still_wrong);
     if let Some(seal) = found.seal.filter(|seal| names.is_some() && seal.names != names) {
         replace(cx, side, dir, &found, Seal { names, ..seal }).await?;
     }
-    Ok(())
+    Ok(still_wrong != 0)
 }
 
 /// Shows that a copy was put aside, unless its brick is of an earlier release.

@@ -57,11 +57,10 @@ pub(super) async fn run(mut cx: Cx, leg: Option<Leg>) -> Result<(), Errno> {
     }
     units.drain().await?;
     settle(cx).await?;
-    let refilled = std::mem::take(&mut cx.state().refilled);
-    for dir in refilled {
-        let rest = cx.state().unexplained.remove(&dir).unwrap_or(0);
-        cx.set_aside(dir, seals::renew_names(cx, cx.source, dir, rest).await)?;
-        cx.state().unbalanced.extend((rest != 0).then_some(dir));
+    let corrected = std::mem::take(&mut cx.state().corrected);
+    for (dir, sum) in corrected {
+        let renewed = seals::renew_names(cx, cx.source, dir, Some(sum)).await;
+        cx.set_aside(dir, renewed.map(|is_unbalanced| cx.state().unbalanced.extend(is_unbalanced.then_some(dir))))?;
     }
     let unbalanced = std::mem::take(&mut cx.state().unbalanced);
     for dir in unbalanced {
@@ -437,7 +436,7 @@ async fn heal_dir(cx: &Cx, gfid: Gfid, target: Option<&ObjectInfo>, item: &HealI
     if item.names || target.is_none() {
         heal_entries(cx, gfid, item.merge && target.is_some()).await?;
         if target.is_some() && !cx.is_repair && cx.state().touched.contains(&gfid) {
-            seals::renew_names(cx, cx.target, gfid, 0).await?;
+            seals::renew_names(cx, cx.target, gfid, None).await?;
         }
         let is_copied = cx.peers.is_target_stale && !cx.is_current_at_target(gfid) && cx.state().touched.contains(&gfid);
         if is_copied && seals::inspect_fully(cx, cx.source, gfid, true).await?.has_wrong_names() {

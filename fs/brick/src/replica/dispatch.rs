@@ -445,7 +445,8 @@ impl Dispatcher {
 
     /// `Leave`: once out of sync (or the last one, and synced), the brick may stop.
     fn finish_leaving(&mut self, cx: &mut Cx) {
-        if cx.wiped && cx.role == Role::Outsider && !cx.dead {
+        // The last brick in sync cannot leave. It is opened again, and serves if it has only lost its index.
+        if cx.wiped && (cx.role == Role::Outsider || cx.others().is_empty()) && !cx.dead {
             cx.emit(ReplicaOutput::Recreate);
             cx.dead = true;
         }

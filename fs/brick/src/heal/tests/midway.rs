@@ -109,6 +109,37 @@ fn a_directory_that_leaves_the_index_in_the_middle_of_a_heal_is_healed_all_the_s
 }
 
 #[test]
+fn a_name_that_is_restored_does_not_hide_the_loss_of_another() {
+    let (parent, file, mode, uid, gid) = (Gfid::ROOT, Gfid([2; 16]), 0o700, 0, 0);
+    let plans = [HealPlan::objects([OBJECT]), HealPlan::objects([OBJECT, file]), HealPlan::objects([parent, OBJECT, file])];
+    for plan in plans {
+        for at in 0.. {
+            let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+            let [mut source, mut target] = temp.each_ref().map(dir_store);
+            for store in [&mut source, &mut target] {
+                store.enable();
+                apply(store, 2, &Fop::MkDir { parent, name: "it".into(), gfid: OBJECT, mode, uid, gid });
+                apply(store, 3, &Fop::Create { parent, name: "file".into(), gfid: file, mode, uid, gid, open: false });
+            }
+            // The index shows the loss of the directory, and only the seal that of the file.
+            let brick = source.path().to_owned();
+            let damage = || {
+                std::fs::remove_dir(brick.join("it")).expect("rmdir");
+                ["file", &format!(".brickraft/index/02/02/{file}")].map(|path| std::fs::remove_file(brick.join(path)).expect("unlink"));
+            };
+            let healer = |plan: &HealPlan| Healer::guarded(Direction::Push, plan.clone(), Loss::Restore);
+            if !run(healer(&plan), [&mut source, &mut target], at, damage) {
+                assert!(at > 2, "the heal has compared nothing");
+                break;
+            }
+            run(healer(&HealPlan::objects([parent, OBJECT, file])), [&mut source, &mut target], usize::MAX, || ());
+            let has_both = |store: &DirStore| ["it", "file"].iter().all(|name| store.path().join(name).exists());
+            assert!(has_both(&source) && has_both(&target), "{plan:?}, call {at}");
+        }
+    }
+}
+
+#[test]
 fn an_end_that_is_lost_with_an_inode_write_is_never_copied_as_a_hole() {
     const HALF: usize = 3 << 19;
     let (parent, gfid, mode, uid, gid) = (Gfid::ROOT, OBJECT, 0o700, 0, 0);

@@ -13,7 +13,7 @@ use super::heal_session::{HealReply, HealSession, Heals};
 use super::journal::merge_join_payload;
 use super::lineage::Lineage;
 use super::missed::{Missed, Unhealed};
-use crate::heal::{Absence, ChangeSet, Direction, HealPlan, Healer, Leg, Peers, Step};
+use crate::heal::{Absence, ChangeSet, HealPlan, Healer, Leg, Peers, Step};
 use crate::replica::protocol::{flight::Op, pipeline::Pipeline};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{BrickId, Cx, GroupConfig, HealInfo, Identity, LocalCopy, PeerMsg};
@@ -71,6 +71,8 @@ struct Join {
     /// Objects and bytes of the finished rounds.
     done: (u64, u64),
     peers: Peers,
+    /// The brick lacks no change that [`Missed`] has not seen.
+    is_tracked: bool,
 }
 
 /// The bricks that are out of sync, of which one at a time is healed.
@@ -156,7 +158,7 @@ impl Joins {
                 return false;
             }
         }
-        if scrubs.blocks_joins() || self.unhealed.get(&from).is_some_and(|u| cx.now < u.again) {
+        if scrubs.blocks_joins() || self.unhealed.get(&from).is_some_and(|u| cx.now < u.again) || !cx.check_intact() {
             return false;
         }
         let own =
@@ -183,6 +185,7 @@ impl Joins {
             round: None,
             leg: None,
             peers,
+            is_tracked: false,
             changes: ChangeSet::chunked(),
             began: cx.now,
             earlier: Duration::ZERO,
@@ -194,8 +197,10 @@ impl Joins {
         });
         if partial {
             let is_restart = cx.in_sync_at_start.contains(&from);
-            let changed = self.missed.get(&from).filter(|missed| is_restart || missed.is_complete()).and_then(Missed::listed);
-            let absence = Absence { is_restart, changed, is_journaled: true, last_seq: pipeline.last_seq() };
+            let missed = self.missed.get(&from).filter(|missed| is_restart || missed.is_complete());
+            join.is_tracked = missed.is_some();
+            let absence =
+                Absence { is_restart, changed: missed.and_then(Missed::listed), is_journaled: true, last_seq: pipeline.last_seq() };
             join.begin_partial(cx, &mut pipeline.heals, changes, absence);
         } else {
             // A full disk needs the removals before the cursor first, so a failed heal starts over.
@@ -218,7 +223,8 @@ impl Joins {
         if let Some(round) = j.round.take_if(|_| step == Some(Step::Finished)) {
             return self.running.take_if(|j| !j.end_round(cx, &mut pipeline.heals, scrubs, &mut self.unhealed, &round.work)).is_none();
         }
-        let moved = step.map_or_else(|| j.next_stage(cx, &local.lineage, pipeline, is_drained), |step| step == Step::More);
+        let missed = self.missed.get(&j.brick).filter(|_| j.is_tracked);
+        let moved = step.map_or_else(|| j.next_stage(cx, &local.lineage, pipeline, missed, is_drained), |step| step == Step::More);
         // A heal gives way to requests: its next slice comes with the next event or timer.
         pipeline.heals.has_more = moved && j.round.is_some();
         moved && j.round.is_none()
@@ -382,38 +388,39 @@ impl Join {
         self.note_orphans(cx);
         if next.start.is_done() {
             // Whole objects may take long, so they are healed before any freeze.
-            return self.begin_round(cx, heals, Stage::CatchUp);
+            return self.begin_round(cx, heals, Stage::CatchUp, None);
         }
         next.record = ResumePoint::new(cx, self.brick, next.start, self.done).record(cx, &self.changes);
         self.begin_leg(heals, next);
     }
 
     /// Between two rounds. Returns whether it made progress.
-    fn next_stage(&mut self, cx: &mut Cx, lineage: &Lineage, pipeline: &mut Pipeline, is_drained: bool) -> bool {
+    fn next_stage(&mut self, cx: &mut Cx, lineage: &Lineage, pipeline: &mut Pipeline, missed: Option<&Missed>, is_drained: bool) -> bool {
         match self.stage {
             Stage::CatchUp if self.sync_overdue.is_some_and(|since| cx.now.since(since) < FREEZE_BACKOFF) => return false,
             Stage::Bulk | Stage::CatchUp => {
                 if self.changes.is_small(&mut |gfid| cx.store.heal_stat(gfid).map_or(0, |(attr, _)| attr.size)) {
                     (self.stage, self.frozen_at) = (Stage::Draining, cx.now);
                 } else {
-                    self.begin_round(cx, &mut pipeline.heals, Stage::CatchUp);
+                    self.begin_round(cx, &mut pipeline.heals, Stage::CatchUp, missed);
                 }
             }
-            Stage::Draining if is_drained => self.begin_round(cx, &mut pipeline.heals, Stage::Last),
+            Stage::Draining if is_drained => self.begin_round(cx, &mut pipeline.heals, Stage::Last, missed),
             Stage::Last => self.send_ready(cx, lineage, pipeline),
             Stage::Draining | Stage::Syncing | Stage::Proposing | Stage::Lost => return false,
         }
         true
     }
 
-    fn begin_round(&mut self, cx: &mut Cx, heals: &mut Heals, stage: Stage) {
+    /// A round also has objects that only a repair has touched. `missed` shows that the brick's copies of those are current.
+    fn begin_round(&mut self, cx: &mut Cx, heals: &mut Heals, stage: Stage, missed: Option<&Missed>) {
         let (mut plan, names) = self.changes.take_with_names();
         if !plan.buckets.is_empty() {
             plan.nameless = cx.store.orphans().unwrap_or_default();
         }
         self.stage = stage;
-        self.round =
-            (!plan.is_empty()).then(|| heals.open(self.brick, self.attempt, Healer::with_names(Direction::Push, plan, names, self.peers)));
+        let absence = Absence { changed: missed.and_then(Missed::listed), ..Absence::default() };
+        self.round = (!plan.is_empty()).then(|| heals.open(self.brick, self.attempt, Healer::of_return(plan, names, self.peers, absence)));
     }
 
     /// Returns false if the heal is given up.

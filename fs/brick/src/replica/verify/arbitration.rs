@@ -2,7 +2,7 @@
 
 use super::undecided::Undecided;
 use crate::heal::copies::{CopyStep, Observation};
-use crate::heal::judge::{Verdict, judge};
+use crate::heal::judge::{Candidate, Integrity, Verdict, judge};
 use crate::heal::{Direction, Step};
 use crate::replica::paths::paths;
 use crate::replica::protocol::pipeline::Pipeline;
@@ -51,6 +51,8 @@ pub struct Arbitration {
     /// This brick's copy is a pointer that leads nowhere.
     is_dangling: bool,
     has_merged: bool,
+    /// It has begun to change this brick's copy.
+    pub has_pulled: bool,
     actions: VecDeque<Action>,
     pub running: Option<(HealSession<CopyStep>, Option<BrickId>)>,
     /// What holds once the actions are done.
@@ -70,6 +72,7 @@ impl Arbitration {
             is_acknowledged,
             is_dangling,
             has_merged: false,
+            has_pulled: false,
             actions,
             running: None,
             outcome: None,
@@ -87,7 +90,10 @@ impl Arbitration {
     pub fn step(&mut self, cx: &mut Cx, local: &mut LocalCopy, pipeline: &mut Pipeline) -> Step {
         let Some((session, changes)) = &mut self.running else {
             match self.actions.pop_front() {
-                Some(Action { peer, step, changes }) => self.running = Some((pipeline.heals.open(peer, 0, step), changes)),
+                Some(Action { peer, step, changes }) => {
+                    self.has_pulled |= changes == Some(cx.brick);
+                    self.running = Some((pipeline.heals.open(peer, 0, step), changes));
+                }
                 None if self.outcome.is_some() => return Step::Finished,
                 None => self.outcome = self.plan(cx),
             }
@@ -138,8 +144,12 @@ impl Arbitration {
         let is_safe = |verdict: &Verdict| self.copies[verdict.winner()].info.is_some() || !self.copies.iter().any(Observation::is_damaged);
         let candidates: Vec<_> = self.copies.iter().map(|copy| copy.candidate(copy.value())).collect();
         if let Some(verdict) = judge(&candidates).filter(is_safe) {
-            // The times are chosen in the same way, if that leads to the same value.
-            let timed: Vec<_> = self.copies.iter().map(|copy| copy.candidate(copy.value().zip(copy.mtime()))).collect();
+            // The times are chosen in the same way among the copies without foreign names, if that leads to the same value.
+            let with_time = |copy: &Observation| match copy.candidate(copy.value().zip(copy.mtime())) {
+                candidate if copy.has_foreign_names => Candidate { integrity: Integrity::Damaged, ..candidate },
+                candidate => candidate,
+            };
+            let timed: Vec<_> = self.copies.iter().map(with_time).collect();
             let timed = judge(&timed).filter(|timed| candidates[timed.winner()].value == candidates[verdict.winner()].value);
             self.carry_out(cx, timed.unwrap_or(verdict));
             return Some(if self.actions.is_empty() { Outcome::Intact } else { Outcome::Settled });
@@ -151,7 +161,8 @@ impl Arbitration {
         let (gfid, winner, source) = (self.gfid, &self.copies[verdict.winner()], self.bricks[verdict.winner()]);
         // The other bricks get their copies from this one, so it goes first.
         for (index, (copy, &brick)) in self.copies.iter().zip(&self.bricks).enumerate() {
-            if (copy.value(), copy.mtime()) == (winner.value(), winner.mtime()) && !copy.is_damaged() {
+            let is_damaged = copy.is_damaged() || (copy.has_foreign_names && !winner.has_foreign_names);
+            if (copy.value(), copy.mtime()) == (winner.value(), winner.mtime()) && !is_damaged {
                 continue;
             }
             let path = paths(cx, &[gfid]).concat();

@@ -5,7 +5,7 @@ use crate::checksums::HealExecutor;
 use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::repair_call::RepairCall;
 use crate::heal::scrub::{Job, Next, Pace, Patrol};
-use crate::heal::{HealCall, HealPlan, HealResult, Pass};
+use crate::heal::{HealCall, HealPlan, HealResult, HealReturn, Pass};
 use crate::replica::paths::{note_about, paths};
 use crate::replica::protocol::tasks::Waiter;
 use crate::replica::{Cx, Role};
@@ -125,6 +125,9 @@ impl Integrity {
 
     /// Executes a call of a heal on this brick, and keeps the list of damaged files current.
     pub fn execute_heal_call(&mut self, cx: &mut Cx, call: &HealCall) -> HealResult {
+        if cx.wiped {
+            return Err(Errno::EBUSY);
+        }
         match BlockCall::decode(call) {
             None => cx.journal.note_heal_call(&mut cx.store, call),
             Some((gfid, BlockCall::Fix(Fix::Resize(_)))) => cx.journal.note(|set| set.note_object(gfid)),
@@ -137,6 +140,9 @@ impl Integrity {
         }
         cx.journal.log_noted(&mut cx.store);
         let result = HealExecutor { checksums: &mut cx.checksums, store: &mut cx.store }.execute(call);
+        if cx.role == Role::Primary && shows_deletion(call, &result) && !cx.check_intact() {
+            return Err(Errno::EBUSY);
+        }
         if result == Err(Errno::EIO) {
             leave_if_unlistable(cx, call);
         }
@@ -186,6 +192,11 @@ impl Integrity {
             let _ = cx.store.mark_dirty(gfid.bucket());
         }
     }
+}
+
+/// Whether a heal may delete another brick's copy because of this answer, which an emptied brick gives for everything.
+fn shows_deletion(call: &HealCall, result: &HealResult) -> bool {
+    matches!(call, HealCall::Lost { .. }) || matches!(result, Ok(HealReturn::Stats(found)) if found.iter().any(Option::is_none))
 }
 
 /// The disk has failed a call. If that has listed the index, no scrub can verify this brick. It leaves, and its heal lists the same again.

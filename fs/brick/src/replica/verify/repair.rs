@@ -280,7 +280,7 @@ impl Repairs {
                 }
                 Step::More => {
                     *began = cx.now;
-                    return Some(RepairStep::Pulling(objects));
+                    return Some(if arbitration.has_pulled { RepairStep::Pulling(objects) } else { RepairStep::Continued });
                 }
                 Step::Waiting => return None,
             },

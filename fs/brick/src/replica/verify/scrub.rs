@@ -310,7 +310,7 @@ impl Scrub {
         // Data that its checksum or signature decides is healed at once. Everything else needs all copies.
         let needs_all_copies = |f: &mut Finding| match f.verdict {
             Verdict::Local(reason) | Verdict::Remote(reason) => !f.concerns_data() && reason != Reason::UnalteredTime,
-            verdict => matches!(verdict, Verdict::Undecidable(Doubt::NoWitness | Doubt::Attributes | Doubt::Identity)),
+            verdict => matches!(verdict, Verdict::Undecidable(Doubt::NoWitness | Doubt::Attributes | Doubt::Identity | Doubt::Stranger)),
         };
         let mut suspects: Vec<_> = report.findings.extract_if(.., needs_all_copies).collect();
         suspects.sort_by_key(|f| (f.difference == Difference::Missing, f.gfid));
