@@ -9,18 +9,21 @@ stuck                   a server has exited, or a command has failed or hung
 
 import errno
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Iterator, NamedTuple
 
 from cluster import VOLUME
 from damages import remove
 from model import Model
-from specimens import UNAVAILABLE, change, differences
+from specimens import UNAVAILABLE, change, describe, differences
 from targets import SHARED, objects, walk
 from testbed import MOUNT, VICTIM, Testbed, Unmountable, directory, disk
 
 USES = ["read", "list", "change", "heal", "scrub", "rebalance"]
 AT_FIRST = "at first"
+# From the start of a server to the end of its heal, roughly.
+HEAL_SECONDS = 3
 FAR = f"{2:032x}"
 Copy = dict[str, dict[str, object]]
 
@@ -65,8 +68,8 @@ class Checks:
         self.only_copies: set[str] = set()
         # A directory of the brick was renamed, and the names in it still count as hard links. Or a lost name does, until fsck.
         self.has_stray_links = False
-        # The same for single specimens, in which a heal has created a renamed directory again.
-        self.with_stray_links: set[str] = set()
+        # The damage takes the identity of the only brick in sync.
+        self.may_lose_group = False
 
     def allows_eio(self, owner: str) -> bool:
         # The listing of the root and all snapshots depend on the names in far/, which the specimens share.
@@ -85,7 +88,7 @@ class Checks:
                 # Without a seal, only a scrub compares all attributes.
                 is_excused |= not self.is_sealed and when == AT_FIRST and bool({owner, SHARED} & self.damaged)
                 found = [it for it in result.result() if not is_excused or is_wrong_data(*it)]
-                if self.has_stray_links or owner in self.with_stray_links or (when == AT_FIRST and {owner, SHARED} & self.damaged):
+                if self.has_stray_links or (when == AT_FIRST and {owner, SHARED} & self.damaged):
                     # A link count is right only once the file's other directories are repaired.
                     found = [it for it in found if not it[1].startswith("links ")]
                 for kind, detail in found:
@@ -120,11 +123,22 @@ class Checks:
             self.bed.boot(*away)
             self.bed.settle()
 
+    def boot_absent_in_use(self) -> None:
+        """Spreads the first use of the specimens over the heal. The checks follow later."""
+        if away := set(self.bed.copies) - set(self.bed.servers):
+            with self.bed.mounted():
+                for server in away:
+                    self.bed.spawn_server(server)
+                for name in self.model.features:
+                    describe(MOUNT / name)
+                    time.sleep(HEAL_SECONDS / len(self.model.features))
+            self.bed.settle()
+
     def use(self, use: str) -> Iterator[Violation]:
         if use == "change":
             yield from self.change()
         elif use == "heal" and self.good:
-            self.boot_absent()
+            self.boot_absent_in_use()
             yield from self.job("heal", "full")
         elif use == "scrub":
             yield from self.job("scrub")
@@ -166,9 +180,7 @@ class Checks:
                     yield Violation(owner, "spread", f"{label} {how} on a good brick")
             for path, how in changed(after, victim):
                 owner, label = self.model.labels.of(path)
-                # Without a seal, the renamed directory stays as a foreign one.
-                is_stray = (self.has_stray_links or owner in self.with_stray_links) and not self.is_sealed and how == "is extra"
-                if owner not in reported and not is_stray:
+                if owner not in reported:
                     yield Violation(owner, "unrepaired", f"{label} {how}")
 
     def after_use(self, use: str) -> Iterator[Violation]:
@@ -199,8 +211,21 @@ class Checks:
             # XFS shuts down when it first allocates from a damaged tree, which no scrub can foresee.
             yield from (it for it in found if it.kind != "error" or os.path.exists(directory(bed.victim)))
 
+    def without_group(self) -> Iterator[Violation]:
+        """The last brick in sync is offline. The others must keep what they have for `volume recover`."""
+        self.boot_absent()
+        if self.bed.status()["verdict"]["state"] == "well":
+            yield Violation(SHARED, "unrepaired", "the last brick in sync has gone offline, and status is WELL")
+        for brick, before in self.good.items():
+            # A heal may have begun with the notes.
+            found = [it for it in changed(before, read_copy(brick)) if not it[0].endswith(".note")]
+            yield from (Violation(SHARED, "spread", f"{path} {how} on a good brick") for path, how in found)
+
     def run(self, use: str) -> Iterator[Violation]:
         self.bed.settle()
+        if self.may_lose_group and self.bed.brick_states().get(self.bed.victim) != "primary" and not self.bed.is_in_sync():
+            yield from self.without_group()
+            return
         try:
             yield from self.use(use)
         except Unmountable:

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from fnmatch import fnmatchcase
 from typing import Callable, Hashable, Iterable, Iterator, TypeVar
 
 from damages import DAMAGES
@@ -34,18 +35,27 @@ LISTED = [Case(feature, "it", *damage) for feature in ["small", "large"] for dam
 # A snapshot must not take a lost version for an unchanged object.
 LISTED += [Case("snapshot", "far/ID.ID/1/it", "entry", "remove"), Case("directory", "it/empty", "size", "flip")]
 LISTINGS = [Scenario("primary", moment, "list", 2, LEVELS[0]) for moment in ["dirty", "stopped"]]
-# Faults that need their scenario, which `pairs` may not choose for them.
+# Faults that need their scenario, which `pairs` may not choose for them. These are shell patterns.
 REPLAYS = {
     ("primary", "dirty", "list", 1, 5): ["pointer it text swap", "snapshot far/ID.ID entry remove", "directory far/top.ID entry remove"],
-    ("primary", "clean", "change", 1, 5): ["snapshot far/ID.ID entry remove"],
+    ("primary", "clean", "change", 1, 5): ["snapshot far/ID.ID entry remove", "[!b]* * trusted.brickraft.gfid zero"],
+    ("primary", "power-cut", "change", 1, 5): ["brick index names zero"],
+    ("secondary", "takeover", "rebalance", 2, 5): ["[dm]* it* entry [fr]*"],
     ("primary", "stopped", "change", 1, 5): ["snapshot index/XX/XX/ID.dir text flip", "snapshot far/ID.ID entry flip"],
+    ("primary", "clean", "rebalance", 2, 5): ["* index/XX/XX/*.dir entry remove"],
+    ("secondary", "takeover", "heal", 2, 5): ["[!b]* * inode [zs]*"],
     ("primary", "power-cut", "list", 3, 5): ["large sums/XX/it inode unreadable"],
     ("primary", "dirty", "read", 2, 5): ["snapshot far/ID.ID/1/top.names entry remove"],
     ("primary", "dirty", "change", 3, 5): ["brick index/XX entry flip"],
     ("primary", "stopped", "read", 2, 5): ["brick far names zero", "brick sums/XX inode unreadable"],
     ("primary", "power-cut", "read", 2, 5): ["brick far entry flip", "brick far/snapshots trusted.brickraft.gfid remove"],
+    ("secondary", "clean", "change", 2, 5): ["directory it*"],
+    ("secondary", "takeover", "scrub", 2, 5): ["brick index entry remove"],
+    ("survivor", "dirty", "read", 2, 5): ["brick index entry remove", "brick index names zero"],
+    ("survivor", "mid-heal", "read", 2, 5): ["brick index entry *", "brick .brickraft entry remove"],
     ("secondary", "clean", "list", 3, 5): ["brick far entry remove"],
     ("survivor", "stopped", "list", 2, 5): ["large it size flip", "striped it data truncate"],
+    ("survivor", "mid-heal", "scrub", 2, 5): ["directory far/top.ID entry remove", "striped far/ID.it inode remove"],
     ("survivor", "stopped", "heal", 2, 5): ["directory it inode zero"],
     ("returning", "power-cut", "heal", 2, 5): ["small it inode unreadable", "brick .brickraft inode unreadable"],
     ("returning", "power-cut", "read", 3, 5): ["brick root trusted.brickraft.gfid zero"],
@@ -113,7 +123,7 @@ def sample(scenarios: list[Scenario], cases: list[Case]) -> Plan:
 def replays(scenarios: list[Scenario], cases: list[Case]) -> Plan:
     for scenario in scenarios:
         wanted = REPLAYS.get(scenario, [])
-        yield from batches(scenario, [case for case in cases if " ".join(case) in wanted])
+        yield from batches(scenario, [case for case in cases if any(fnmatchcase(" ".join(case), it) for it in wanted)])
 
 
 PLANS = {plan.__name__: plan for plan in [sample, replays, pairs, full]}

@@ -28,6 +28,8 @@ LEVELS = [5, 4]
 SEALED_LEVEL = 5
 # Without a seal or a majority, nothing tells such a name from one that the other copy has lost.
 FORGED_NAMES = [("entry", "flip"), ("entry", "revert"), ("names", "revert"), ("names-and-inode", "revert"), ("text", "swap")]
+# The brick's identity, and the directories above it.
+IDENTITY = [(SHARED, label) for label in ["brick", ".brickraft", "root"]]
 # These take the specimens' notes with them.
 REMOVALS = [("far/top.ID", "entry", "remove"), ("far/top.ID", "names", "zero"), ("far", "entry", "remove"), ("far", "entry", "flip"), ("far", "names", "zero")]
 
@@ -54,6 +56,11 @@ class Scenario(NamedTuple):
     def is_alone(self) -> bool:
         return self.copies == 1 or self.role == "survivor"
 
+    @property
+    def voters(self) -> int:
+        """The bricks in sync after the damage. A secondary that takes over leads without the old primary."""
+        return 1 if self.is_alone else self.copies - (self[:2] == ("secondary", "takeover"))
+
     def servers(self) -> list[str]:
         # The store keeps its majority while a survivor's two peers are away.
         third = PEER if self.role == "survivor" else ADMIN
@@ -66,12 +73,10 @@ class Scenario(NamedTuple):
         if self.is_alone and self.moment in ("stopped", "power-cut") and case.part.endswith("inode") and case.damage == "revert":
             # After a restart, only another copy can show that a valid inode is an older one.
             return self.copies > 1 and self.use in ("heal", "rebalance") and self.level >= SEALED_LEVEL
-        # A secondary that takes over leads without the old primary.
-        voters = 1 if self.is_alone else self.copies - (self[:2] == ("secondary", "takeover"))
-        if self.level < SEALED_LEVEL and voters < 3 and case[2:] in FORGED_NAMES:
+        if self.level < SEALED_LEVEL and self.voters < 3 and case[2:] in FORGED_NAMES:
             return False
         # Without seals or a second copy, only data can be verified.
-        return case.part == "data" or case.damage == "none" or self.level >= SEALED_LEVEL or voters > 1
+        return case.part == "data" or case.damage == "none" or self.level >= SEALED_LEVEL or self.voters > 1
 
 
 SCENARIOS = [
@@ -170,7 +175,8 @@ class Round:
             if moment == "takeover":
                 bed.end(signal.SIGKILL, bed.copies[0])
                 bed.settle()
-                bed.boot(bed.copies[0])
+                if self.scenario.use != "heal":
+                    bed.boot(bed.copies[0])
 
     def break_inode_checksums(self) -> None:
         self.bed.detach(VICTIM)
@@ -214,6 +220,7 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
     checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=(is_sealed := scenario.level >= SEALED_LEVEL), is_sealed=is_sealed)
     checks.with_bad_data = {owner for case, owner in owners.items() if case.part in ("data", "size")}
     checks.has_stray_links = any(case.feature == SHARED and case[2:] == ("entry", "flip") for case in cases)
+    checks.may_lose_group = scenario.voters == 1 and any(case[:2] in IDENTITY for case in cases)
     with run.moment():
         targets = run.targets()
         for case, owner in owners.items():
@@ -221,8 +228,6 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
                 yield case
             elif (target := targets.get((owner, case.label))) and (case.part, case.damage) in target.actions():
                 target.apply(case.part, case.damage)
-                if not is_sealed and scenario.role == "returning" and target.entry.is_directory and case[2:] == ("entry", "flip"):
-                    checks.with_stray_links.add(owner)
                 if scenario.role == "survivor" and case[1:] in REMOVALS:
                     checks.only_copies |= set(run.model.features) if owner == SHARED else {owner}
                 yield case

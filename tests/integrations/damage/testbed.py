@@ -160,7 +160,7 @@ class Testbed(Cluster):
         if process.returncode is not None:
             raise Unmountable("the volume cannot be mounted")
         yield process
-        # A mount walks its own paths to update the kernel's caches, and is busy meanwhile.
+        # A mount can be busy for a moment after its last use.
         self.wait_for("an idle mount", self.unmount)
         # A power cut kills it.
         if process.wait(self.patience) not in (0, -signal.SIGKILL):
