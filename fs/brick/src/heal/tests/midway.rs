@@ -125,7 +125,9 @@ fn a_name_that_is_restored_does_not_hide_the_loss_of_another() {
             let brick = source.path().to_owned();
             let damage = || {
                 std::fs::remove_dir(brick.join("it")).expect("rmdir");
-                ["file", &format!(".brickraft/index/02/02/{file}")].map(|path| std::fs::remove_file(brick.join(path)).expect("unlink"));
+                for path in ["file", &format!(".brickraft/index/02/02/{file}")] {
+                    std::fs::remove_file(brick.join(path)).expect("unlink");
+                }
             };
             let healer = |plan: &HealPlan| Healer::guarded(Direction::Push, plan.clone(), Loss::Restore);
             if !run(healer(&plan), [&mut source, &mut target], at, damage) {
