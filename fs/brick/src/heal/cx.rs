@@ -32,6 +32,8 @@ pub(super) struct State {
     pub touched: BTreeSet<Gfid>,
     /// Objects outside the plan to look at; true: wholly (the target did not have it).
     pub extra: BTreeMap<Gfid, bool>,
+    /// Objects that the target has got for a name or a place. They are still empty, although their seals verify.
+    pub unfilled: BTreeSet<Gfid>,
     /// Objects that have vanished while they were healed, and are looked at once more.
     retried: BTreeSet<Gfid>,
     /// Objects that only the target has.
@@ -242,6 +244,13 @@ impl Cx {
             *state.extra.entry(gfid).or_default() |= whole;
         } else {
             self.counts().left_out = true;
+        }
+    }
+
+    pub fn note_unfilled(&self, gfid: Gfid) {
+        let mut state = self.state();
+        if state.unfilled.len() < OBJECTS_MAX {
+            state.unfilled.insert(gfid);
         }
     }
 

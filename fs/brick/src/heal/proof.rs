@@ -44,6 +44,7 @@ pub(super) async fn has_irreparable_lost_write(cx: &Cx, gfid: Gfid) -> Result<bo
 /// Repairs the source's attributes if the target has the recorded ones, or a later version that the source has lost.
 pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Evidence, target: Option<&ObjectInfo>) -> Result<Proof, Errno> {
     let gfid = source.attr.gfid;
+    let target = target.filter(|_| !cx.state().unfilled.contains(&gfid));
     // The inode of a small file also has its checksums, so an overwrite can be lost with it.
     let content = |o: &ObjectInfo| (o.attr.kind == FileKind::File).then_some((o.attr.size, o.attr.mtime));
     let attributes = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum);

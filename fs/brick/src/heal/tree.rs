@@ -100,6 +100,9 @@ async fn place(cx: &Cx, dir: Gfid, parent: Gfid, name: Bytes) -> Result<(), Errn
                 cx.touch(parent);
                 cx.touch(dir);
                 cx.healed();
+                if before.is_none() {
+                    cx.note_unfilled(dir);
+                }
                 if before.is_none() && !cx.planned(dir) {
                     cx.look_at(dir, true);
                 }
@@ -363,6 +366,7 @@ pub(super) async fn link(cx: &Cx, parent: Gfid, name: &Bytes, gfid: Gfid) -> Res
                 // One that the plan has passed already appeared since: the change set knows it. One that it has not
                 // reached yet is filled in its turn.
                 if !cx.span.ends_before(gfid) {
+                    cx.note_unfilled(gfid);
                     cx.look_at(gfid, true);
                 }
             }

@@ -360,6 +360,9 @@ async fn heal_pair(cx: &Cx, gfid: Gfid, source: Option<ObjectInfo>, target: Opti
         limit_touched(cx).await?;
     }
     let result = heal_object(cx, source, target, &item).await;
+    if result.is_ok() {
+        cx.state().unfilled.remove(&gfid);
+    }
     // If damage and not a user has taken it away meanwhile, no later round brings it up.
     if result == Err(Errno::ENOENT) && cx.is_first_retry(gfid) {
         cx.look_at(gfid, true);

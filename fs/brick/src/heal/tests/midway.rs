@@ -109,6 +109,23 @@ fn a_directory_that_leaves_the_index_in_the_middle_of_a_heal_is_healed_all_the_s
 }
 
 #[test]
+fn the_new_copy_of_a_damaged_object_does_not_verify() {
+    let (parent, name, gfid, mode, uid, gid) = (Gfid::ROOT, Bytes::from("it"), OBJECT, 0o750, 0, 0);
+    for creation in
+        [Fop::MkDir { parent, name: name.clone(), gfid, mode, uid, gid }, Fop::Create { parent, name, gfid, mode, uid, gid, open: false }]
+    {
+        let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let [mut source, mut target] = temp.each_ref().map(dir_store);
+        [&mut source, &mut target].into_iter().for_each(SealStore::enable);
+        apply(&mut source, 2, &creation);
+        rustix::fs::chmod(source.path().join("it"), Mode::RWXO).expect("chmod");
+        // As between bricks in sync, where it is created for its directory's names.
+        run(Healer::new(Direction::Push, HealPlan::objects([parent])), [&mut source, &mut target], usize::MAX, || ());
+        assert!(target.path().join("it").exists() && !is_verified(&mut target), "{creation:?}");
+    }
+}
+
+#[test]
 fn a_name_that_is_restored_does_not_hide_the_loss_of_another() {
     let (parent, file, mode, uid, gid) = (Gfid::ROOT, Gfid([2; 16]), 0o700, 0, 0);
     let plans = [HealPlan::objects([OBJECT]), HealPlan::objects([OBJECT, file]), HealPlan::objects([parent, OBJECT, file])];
