@@ -159,13 +159,13 @@ fn accept_incomplete_disk(cx: &mut Cx) {
 }
 
 /// The configuration that a secondary proposes, if any.
-pub fn wanted_by_secondary(cx: &Cx) -> Option<GroupConfig> {
+pub fn wanted_by_secondary(cx: &mut Cx) -> Option<GroupConfig> {
+    // If the primary's process is certainly dead, its lease need not run out.
+    let takes_over = cx.peers.get(&cx.group.primary).is_some_and(|primary| primary.dead) && cx.check_intact();
     if cx.leaving || cx.wiped {
         return cx.group.without(&[cx.brick]);
     }
-    // The primary's process is certainly dead, so its lease need not run out.
-    cx.peers.get(&cx.group.primary).filter(|primary| primary.dead)?;
-    Some(GroupConfig { primary: cx.brick, ..cx.group.without(&[cx.group.primary])? })
+    takes_over.then(|| cx.group.without(&[cx.group.primary]))?.map(|group| GroupConfig { primary: cx.brick, ..group })
 }
 
 /// The configuration that a brick proposes after a restart: see the table above.

@@ -5,9 +5,9 @@ use super::durability::{Durability, history, page_cache};
 use super::held::PERMANENT;
 use super::namespace::far::{FAR_BYTES_MAX, Far, OVERFLOW};
 use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
-use super::seal::{note_new_far, reindex::rebuild_if_empty, reindex::restore_root};
+use super::seal::{note_new_far, reindex::rebuild_if_needed, reindex::restore_root};
 use super::sums::GENERATIONS_FILE;
-use super::{DirStore, IoQueue, Prefetcher, has_subdirectories, own, probe, redo, sys};
+use super::{DirStore, IoQueue, Prefetcher, own, probe, redo, sys};
 use crate::heal::{ChangeSet, HealPlan};
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID, locate};
 use brickraft_vocabulary::fop::{Errno, Gfid};
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use rustix::fs::FlockOperation;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The directories under `.brickraft`.
@@ -124,11 +124,11 @@ impl DirStore {
         if let Err(error) = restore_root(&index) {
             tracing::warn!(path = %path.display(), %error, "cannot check or restore the gfid of the brick's root");
         }
-        rebuild_if_empty(&mut index, &index_dir);
+        rebuild_if_needed(&mut index, &index_dir);
         let sweeper = Sweeper::start(&mut index, changed, change_log.last()).map_err(errno_error(&path, "clean up interrupted changes"))?;
         let mut store = Self {
             meta,
-            has_index_parts: has_subdirectories(&index_dir),
+            index_links: index_dir.metadata().map_or(0, |found| found.nlink()),
             index_dir,
             limits: None,
             is_incomplete: false,

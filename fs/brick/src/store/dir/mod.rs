@@ -59,8 +59,8 @@ pub struct DirStore {
     meta: BrickMeta,
     /// `.brickraft/index` as it was opened, to notice its replacement.
     index_dir: File,
-    /// The index has had subdirectories. The brick never removes them.
-    has_index_parts: bool,
+    /// The highest link count that it has had. The brick never removes its subdirectories.
+    index_links: u64,
     /// Of the file system; `None`: they could not be measured.
     limits: Option<Limits>,
     /// See [`BrickStore::is_incomplete`].
@@ -141,11 +141,6 @@ impl DirStore {
     }
 }
 
-/// Always false on a file system that does not count them.
-fn has_subdirectories(dir: &File) -> bool {
-    dir.metadata().is_ok_and(|found| found.nlink() > 2)
-}
-
 impl AsRawFd for DirStore {
     fn as_raw_fd(&self) -> RawFd {
         self.queue.ready_fd().as_raw_fd()
@@ -169,9 +164,12 @@ impl BrickStore for DirStore {
 
     fn intact(&mut self) -> bool {
         self.creator.invalidate();
-        let has_parts = has_subdirectories(&self.index_dir);
-        self.has_index_parts |= has_parts;
-        let intact = has_parts == self.has_index_parts && self.is_intact().unwrap_or(false);
+        let links = self.index_dir.metadata().map_or(self.index_links, |found| found.nlink());
+        self.index_links = self.index_links.max(links);
+        if links < self.index_links {
+            seal::reindex::request_rebuild(&self.index);
+        }
+        let intact = links == self.index_links && self.is_intact().unwrap_or(false);
         if !intact {
             self.index.forget_all();
         }

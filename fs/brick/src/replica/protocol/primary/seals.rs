@@ -54,17 +54,16 @@ pub(super) fn may_have_lost_name(cx: &mut Cx, fop: &Fop) -> bool {
 }
 
 /// A mount's request has not found an object, and no second brick can confirm that. Returns whether the object had only lost its gfid or
-/// its entry in the index, and has that back.
+/// its entry in the index, and has that back or gets it when the brick is opened again.
 pub(super) fn find_again(cx: &mut Cx, r: &ClientRequest) -> bool {
     let needs_object =
         is_change(&r.fop) || matches!(r.fop, Fop::Open { .. } | Fop::ReadDir { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. });
     if !needs_object || cx.group.in_sync.len() > 1 || cx.format_level < FormatLevel::V5 || r.fence == UNCACHED {
         return false;
     }
-    named_objects(&r.fop).any(|gfid| {
-        // Both restore what they find.
-        cx.attr(gfid).is_err() && (inspect(cx, gfid).is_some() || Names::default().parent_of(cx, gfid).is_some()) && cx.attr(gfid).is_ok()
-    })
+    // Both restore what they find.
+    let restores = |cx: &mut Cx, gfid| inspect(cx, gfid).is_some() || Names::default().parent_of(cx, gfid).is_some();
+    named_objects(&r.fop).any(|gfid| cx.attr(gfid).is_err() && (!cx.check_intact() || (restores(cx, gfid) && cx.attr(gfid).is_ok())))
 }
 
 fn inspect(cx: &mut Cx, gfid: Gfid) -> Option<Evidence> {

@@ -12,6 +12,8 @@ use std::fs::File;
 
 /// Entries of a bucket that are searched for a damaged name.
 pub const SEARCHED_MAX: usize = 1 << 16;
+/// The sweep removes it after the rebuild.
+const REBUILD_REQUEST: &[u8] = b"tmp/reindex";
 
 /// The gfid in an object's record, if its seal confirms that.
 fn sealed_gfid(at: At<'_>) -> Res<Option<Gfid>> {
@@ -42,11 +44,18 @@ pub fn restore_entry(index: &mut Index, (parent, dir, path): Entry<'_>, is_dir: 
     enter(index, (parent, dir, path), gfid, is_dir).map(|()| Some(gfid))
 }
 
-/// Enters all sealed objects if the index is empty. What cannot be read is left to a repair.
-pub fn rebuild_if_empty(index: &mut Index, index_dir: &File) {
+/// Has the next start rebuild an index that has lost a part. Lookups may have entered some of its objects again since.
+pub fn request_rebuild(index: &Index) {
+    if let Err(error) = sys::except(Errno::EEXIST, sys::mkdir(index.private(), REBUILD_REQUEST)) {
+        tracing::warn!(path = %index.path().display(), %error, "cannot record that the index has lost a part");
+    }
+}
+
+/// Enters all sealed objects if the index is empty or has lost a part. What cannot be read is left to a repair.
+pub fn rebuild_if_needed(index: &mut Index, index_dir: &File) {
     const PAGE: usize = 1024;
-    let is_empty = sys::entries(index_dir, 0, 0).next().is_none();
-    let mut pending = if is_empty { vec![(Gfid::ROOT, 0), (Gfid::FAR, 0)] } else { Vec::new() };
+    let is_needed = sys::entries(index_dir, 0, 0).next().is_none() || sys::stat_at(index.private(), REBUILD_REQUEST).is_ok();
+    let mut pending = if is_needed { vec![(Gfid::ROOT, 0), (Gfid::FAR, 0)] } else { Vec::new() };
     while let Some((dir, cookie)) = pending.pop() {
         match repair::entries(index, dir, cookie, PAGE) {
             Ok((entries, next)) => {

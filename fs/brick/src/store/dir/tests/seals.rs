@@ -230,6 +230,10 @@ fn an_emptied_index_is_noticed_and_rebuilt_from_the_seals() {
     // Btrfs does not count subdirectories.
     let is_counted = std::os::unix::fs::MetadataExt::nlink(&b.path().metadata().unwrap()) > 1;
     assert_eq!(b.store().intact(), !is_counted);
+    if is_counted {
+        // This enters one file again, so the index is not empty.
+        b.store().query(&Fop::Lookup { parent: Gfid::ROOT, name: name("g") }).unwrap();
+    }
     b.reopen();
     assert!(b.store().intact() && (1..=4).all(|number| b.store().heal_stat(id(number)).is_ok()));
 }
