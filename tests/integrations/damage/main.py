@@ -2,6 +2,7 @@
 
 sample, pairs, full   damage to what a walk of a brick finds; see plans.py. `full` takes weeks without filters
 replays               the same, for faults that were found in one scenario
+interruptions         the same, with crashes in the middle of the repairs.
 blocks                damage to each used metadata block of an ext4 and an XFS image, with and without fsck
 power-cuts            power cuts under load, without damage
 upgrade               the same while a volume of the --released program is upgraded
@@ -33,9 +34,10 @@ from blocks import FSCK, damage_block, save_cluster
 from checks import Violation
 from cluster import NAMESPACES
 from damages import DAMAGES
+from interruptions import INTERRUPT
 from plans import PLANS, SAMPLE
 from power_cuts import cut_power, upgrade
-from scenarios import SCENARIOS, Case, Scenario, damage_files, owner_of, survey
+from scenarios import INTERRUPTIONS, SCENARIOS, Case, Scenario, damage_files, owner_of, survey
 from targets import SHARED
 
 ROUND_SECONDS_MAX = 900
@@ -144,7 +146,8 @@ class Tester:
         self.report("the rest of the volume", violations, *(word for word in sys.argv[1:] if os.path.abspath(word) != self.args.program))
 
     def files(self) -> None:
-        scenarios = list(filter(self.selects, SCENARIOS))
+        is_interrupted = self.args.mode == "interruptions" or self.args.use == INTERRUPT
+        scenarios = list(filter(self.selects, INTERRUPTIONS if is_interrupted else SCENARIOS))
         if self.args.mode == "sample":
             scenarios = SAMPLE if scenarios == SCENARIOS else random.sample(scenarios, min(len(scenarios), len(SAMPLE)))
         for level in sorted({it.level for it in scenarios}, reverse=True):

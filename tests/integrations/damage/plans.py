@@ -35,6 +35,8 @@ LISTED = [Case(feature, "it", *damage) for feature in ["small", "large"] for dam
 # A snapshot must not take a lost version for an unchanged object.
 LISTED += [Case("snapshot", "far/ID.ID/1/it", "entry", "remove"), Case("directory", "it/empty", "size", "flip")]
 LISTINGS = [Scenario("primary", moment, "list", 2, LEVELS[0]) for moment in ["dirty", "stopped"]]
+REWRITTEN = [("inode", "remove"), ("entry", "remove"), ("inode", "revert"), ("inode", "zero"), ("names-and-inode", "revert"), ("data", "truncate")]
+INTERRUPTED_MAX = 12
 # Faults that need their scenario, which `pairs` may not choose for them. These are shell patterns.
 REPLAYS = {
     ("primary", "dirty", "list", 1, 5): ["pointer it text swap", "snapshot far/ID.ID entry remove", "directory far/top.ID entry remove"],
@@ -126,4 +128,12 @@ def replays(scenarios: list[Scenario], cases: list[Case]) -> Plan:
         yield from batches(scenario, [case for case in cases if any(fnmatchcase(" ".join(case), it) for it in wanted)])
 
 
-PLANS = {plan.__name__: plan for plan in [sample, replays, pairs, full]}
+def interruptions(scenarios: list[Scenario], cases: list[Case]) -> Plan:
+    """Damage whose repair takes many steps. A round has few cases, so that most repairs are hit."""
+    cases = [case for case in cases if case.feature != SHARED and case[2:] in REWRITTEN and not case.label.startswith(("index", "sums"))]
+    for scenario in scenarios:
+        chosen = random.sample(admitted := list(filter(scenario.admits, cases)), len(admitted))
+        yield from ((scenario, chosen[start : start + INTERRUPTED_MAX]) for start in range(0, len(chosen), INTERRUPTED_MAX))
+
+
+PLANS = {plan.__name__: plan for plan in [sample, replays, pairs, interruptions, full]}

@@ -12,6 +12,7 @@ from typing import Iterator, NamedTuple
 
 from checks import USES, Checks, Violation
 from damages import Target
+from interruptions import INTERRUPT, interrupt_repairs
 from model import Model
 from specimens import FEATURES
 from targets import SHARED, Listing, not_found, walk
@@ -85,6 +86,8 @@ SCENARIOS = [
     for moment, use, copies, level in itertools.product(moments, USES, [2, 3, 1], LEVELS)
     if copies > 1 or (role == "primary" and moment != "takeover" and use != "heal")
 ]
+# Without seals, nothing marks a copy as half-written.
+INTERRUPTIONS = [Scenario(role, "stopped", INTERRUPT, copies, SEALED_LEVEL) for role in ["primary", "secondary", "survivor"] for copies in [2, 3]]
 
 
 def control(feature: str) -> str:
@@ -233,4 +236,8 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
                 yield case
         if run.unreadable:
             run.break_inode_checksums()
+    if scenario.use == INTERRUPT:
+        run.bed.settle()
+        tops = [top for owner, top, _ in run.model.expected() if owner in damaged]
+        print(f"  {interrupt_repairs(run.bed, tops, repr((cases, work)))} crashes", flush=True)
     yield from checks.run(scenario.use)

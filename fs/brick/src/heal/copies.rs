@@ -7,6 +7,7 @@ use super::judge::{Candidate, Integrity, Standing, Verdict};
 use super::leg::Span;
 use super::loss::hold_if_nameless;
 use super::proof::mark_unreadable;
+use super::rewrite;
 use super::seals::{self, inspect, inspect_fully};
 use super::task::{Task, Work};
 use super::wire::{self, Side, Wire};
@@ -64,6 +65,11 @@ impl Observation {
 
     pub fn mtime(&self) -> Option<TimeSpec> {
         self.info.as_ref().map(|info| info.attr.mtime)
+    }
+
+    /// All but the content.
+    fn attributes(&self) -> Option<(Value, TimeSpec)> {
+        self.value().map(|value| Value { content: (value.content.0, 0), ..value }).zip(self.mtime())
     }
 
     pub fn is(&self, kind: FileKind) -> bool {
@@ -143,7 +149,8 @@ async fn heal(mut cx: Cx, gfid: Gfid, item: HealItem) -> Result<(), Errno> {
 
 async fn seal_as_it_is(cx: &Cx, side: Side, gfid: Gfid, version: u64) -> Result<(), Errno> {
     let Some(info) = cx.stat(side, gfid).await? else { return Ok(()) };
-    seals::renew(cx, side, &info, inspect_fully(cx, side, gfid, info.attr.kind == FileKind::Dir).await?, version).await
+    seals::renew(cx, side, &info, inspect_fully(cx, side, gfid, info.attr.kind == FileKind::Dir).await?, version).await?;
+    rewrite::finish(cx, side, gfid).await
 }
 
 impl CopyStep {
@@ -181,11 +188,18 @@ impl CopyStep {
     pub fn overwrite(direction: Direction, gfid: Gfid, copies: &[Observation], verdict: Verdict, loser: usize) -> Self {
         let (winner, loser) = (&copies[verdict.winner()], &copies[loser]);
         let (values, version) = (winner.value().zip(loser.value()), winner.evidence.recorded().version);
-        let has_content = !loser.has_errors && values.as_ref().is_some_and(|(a, b)| a.reads_like(b)) && !winner.is(FileKind::Dir);
+        let is_whole = !loser.has_errors && !loser.evidence.is_unfinished();
+        let has_content = is_whole && values.as_ref().is_some_and(|(a, b)| a.reads_like(b)) && !winner.is(FileKind::Dir);
+        // Bad blocks stay bad until they are rewritten, and the others must remain usable.
+        let has_only_bad_blocks = loser.has_errors && !loser.evidence.is_damaged() && loser.attributes() == winner.attributes();
+        let needs_mark = winner.info.is_some() && winner.value() != loser.value() && !has_only_bad_blocks;
         let names = winner.evidence.names;
         Self::new(direction, async move |cx: Cx| {
             if values.is_some_and(|(a, b)| a.identity != b.identity) {
                 seals::call(&cx, cx.target, SealCall::Disown { gfid }).await?;
+            }
+            if needs_mark {
+                rewrite::begin(&cx, cx.target, gfid).await?;
             }
             heal(cx.clone(), gfid, if has_content { HealItem::default() } else { HealItem::whole() }).await?;
             if names.is_some() && names != Some(seals::sum_of_names(&cx, cx.target, gfid).await?) {

@@ -32,8 +32,10 @@ pub(super) struct State {
     pub touched: BTreeSet<Gfid>,
     /// Objects outside the plan to look at; true: wholly (the target did not have it).
     pub extra: BTreeMap<Gfid, bool>,
-    /// Objects that the target has got for a name or a place. They are still empty, although their seals verify.
+    /// Objects that the target has got for a name or a place. They are still empty, whatever their seals say.
     pub unfilled: BTreeSet<Gfid>,
+    /// Directories that the source has got back, and that are unfinished until their names are back too.
+    pub unfinished_dirs: Vec<Gfid>,
     /// Objects that have vanished while they were healed, and are looked at once more.
     retried: BTreeSet<Gfid>,
     /// Objects that only the target has.
@@ -247,11 +249,10 @@ impl Cx {
         }
     }
 
-    pub fn note_unfilled(&self, gfid: Gfid) {
+    /// Returns whether it is new there.
+    pub fn note_unfilled(&self, gfid: Gfid) -> bool {
         let mut state = self.state();
-        if state.unfilled.len() < OBJECTS_MAX {
-            state.unfilled.insert(gfid);
-        }
+        state.unfilled.len() < OBJECTS_MAX && state.unfilled.insert(gfid)
     }
 
     pub fn is_first_retry(&self, gfid: Gfid) -> bool {

@@ -13,9 +13,9 @@ use super::calls::{ExactAttr, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::{Cx, OBJECTS_MAX, lock};
 use super::judge::{Candidate, Integrity, Permit, Standing, Verdict, judge};
 use super::proof::{mark_both_unreadable, mark_unreadable};
-use super::seals;
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
+use super::{rewrite, seals};
 use crate::store::seals::{Retention, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, NAME_BYTES_MAX};
 use bytes::Bytes;
@@ -53,7 +53,7 @@ pub(super) async fn is_lost(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<boo
 pub(super) async fn restore(cx: &Cx) -> Result<(), Errno> {
     loop {
         // All names of one file one after the other, so that an end of the heal hardly comes between them.
-        let Some((_, dir, found)) = cx.state().lost.pop_first() else { return Ok(()) };
+        let Some((_, dir, found)) = cx.state().lost.pop_first() else { break };
         let mut tries = 0;
         loop {
             tries += 1;
@@ -68,6 +68,11 @@ pub(super) async fn restore(cx: &Cx) -> Result<(), Errno> {
             }
         }
     }
+    let dirs = std::mem::take(&mut cx.state().unfinished_dirs);
+    for dir in dirs {
+        rewrite::finish(cx, cx.source, dir).await?;
+    }
+    Ok(())
 }
 
 /// Remembers a name that is to come back.
@@ -93,6 +98,10 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     }
     let attrs = if found.is_dir {
         let Some(there) = cx.stat(cx.target, gfid).await? else { return Ok(false) };
+        if cx.stat(cx.source, gfid).await?.is_none() {
+            rewrite::begin(cx, cx.source, gfid).await?;
+            cx.state().unfinished_dirs.push(gfid);
+        }
         Some((ExactAttr::from(&there.attr), wire::xattrs(cx.tell(HealCall::Xattrs { gfid }).await?)?))
     } else {
         None
@@ -101,12 +110,13 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
         && let Some(permit) = Permit::if_absent(cx.stat(cx.source, gfid).await?)
     {
         let copy = cx.stat(cx.target, gfid).await?.ok_or(Errno::ENOENT)?;
-        if let Err(e) = cx.reverse_copier(permit).copy(&copy, None, &[]).await {
-            return cx.ask(HealCall::Remove { gfid }).await.and(Err(e));
-        }
-        if copy.attr.kind == FileKind::File && has_missed_write(cx, gfid) {
-            mark_both_unreadable(cx, gfid).await?;
-        }
+        let restore = async {
+            if let Err(e) = cx.reverse_copier(permit).copy(&copy, None, &[]).await {
+                return cx.ask(HealCall::Remove { gfid }).await.and(Err(e));
+            }
+            if copy.attr.kind == FileKind::File && has_missed_write(cx, gfid) { mark_both_unreadable(cx, gfid).await } else { Ok(()) }
+        };
+        rewrite::of_source(cx, gfid, restore).await?;
     }
     // Users may have removed the directory that it was in, or made something else of its name.
     let parent = if cx.stat(cx.source, dir).await?.is_some() { dir } else { Gfid::ROOT };
@@ -139,7 +149,7 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
 }
 
 /// Whether the journals show that a file may have been written after the target had left.
-fn has_missed_write(cx: &Cx, gfid: Gfid) -> bool {
+pub(super) fn has_missed_write(cx: &Cx, gfid: Gfid) -> bool {
     !cx.is_unchanged(gfid) && cx.plan.items.get(&gfid).is_some_and(|item| !item.data.is_empty())
 }
 

@@ -67,6 +67,7 @@ mod leg;
 mod loss;
 mod proof;
 pub(crate) mod repair_call;
+mod rewrite;
 pub mod scrub;
 pub(crate) mod seals;
 mod store;

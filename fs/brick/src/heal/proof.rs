@@ -3,6 +3,7 @@
 use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, STRANGER};
 use super::cx::{Cx, lock};
 use super::judge::{Candidate, Integrity, Permit, Standing, judge};
+use super::rewrite;
 use super::seals::{self, inspect, inspect_fully, integrity};
 use super::wire::Side;
 use crate::checksums::INVALID_SUM;
@@ -45,6 +46,11 @@ pub(super) async fn has_irreparable_lost_write(cx: &Cx, gfid: Gfid) -> Result<bo
 pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Evidence, target: Option<&ObjectInfo>) -> Result<Proof, Errno> {
     let gfid = source.attr.gfid;
     let target = target.filter(|_| !cx.state().unfilled.contains(&gfid));
+    if ours.is_unfinished() {
+        cx.note_damaged(gfid);
+        let permit = Permit::if_absent(rewrite::spare_target(cx, gfid, &ours).await?.then_some(target));
+        return Ok(Proof { permit, unmet: permit.map(|_| Digests { identity: 0, ..ours.digests }) });
+    }
     // The inode of a small file also has its checksums, so an overwrite can be lost with it.
     let content = |o: &ObjectInfo| (o.attr.kind == FileKind::File).then_some((o.attr.size, o.attr.mtime));
     let attributes = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum);
@@ -116,10 +122,10 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
                     seals::save(cx, cx.source, gfid, &path, Retention::Permanent, 0..u64::MAX).await?;
                 }
                 // The data that the source has may have been overwritten since.
-                copier.copy(&right, Some(source), &[(source.attr.size, u64::MAX)]).await?;
+                rewrite::of_source(cx, gfid, copier.copy(&right, Some(source), &[(source.attr.size, u64::MAX)])).await?;
             } else {
                 right.attr.mtime = source.attr.mtime;
-                copier.copy_attributes(&right, Some(source), false).await?;
+                rewrite::of_source(cx, gfid, copier.copy_attributes(&right, Some(source), false)).await?;
             }
             seals::take_version(cx, cx.source, gfid, if has_lost_write { &theirs } else { &ours }).await?;
             *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
@@ -153,7 +159,8 @@ pub(super) async fn verify_size(cx: &Cx, source: &mut ObjectInfo, target: &Objec
         Candidate::new(Some(sizes[1]), Integrity::Unverified, Standing::Stale),
     ];
     if let Some(verdict) = judge(&copies) {
-        cx.reverse_copier(verdict.into()).copy_content(&target.attr, sizes[0], &[(sizes[0].min(sizes[1]), u64::MAX)]).await?;
+        let (copier, end) = (cx.reverse_copier(verdict.into()), [(sizes[0].min(sizes[1]), u64::MAX)]);
+        rewrite::of_source(cx, gfid, copier.copy_content(&target.attr, sizes[0], &end)).await?;
         cx.ask(HealCall::SetAttr { gfid, attr: (&source.attr).into() }).await?;
         *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
     }
@@ -310,7 +317,9 @@ pub(super) async fn remove_unknown_names(cx: &Cx) -> Result<(), Errno> {
 
 /// Whether the source's names, as they were `found`, are damaged while the target's are current. Those then stay as they are.
 pub(super) async fn is_left_to_repair(cx: &Cx, dir: Gfid, found: &Evidence) -> Result<bool, Errno> {
-    let is_left = if found.is_broken() {
+    let is_left = if found.is_unfinished() {
+        rewrite::spare_target(cx, dir, found).await?
+    } else if found.is_broken() {
         cx.is_current_at_target(dir) && {
             let theirs = inspect(cx, cx.target, dir, true).await?;
             theirs.seal.is_some() && !theirs.is_broken()

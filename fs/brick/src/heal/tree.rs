@@ -9,9 +9,9 @@ use super::cx::Cx;
 use super::judge::Permit;
 use super::loss::{bring_back, bring_back_dir, is_lost, remember};
 use super::proof::{is_left_to_repair, review_names};
-use super::seals;
 use super::wire::{self, Side, Window};
 use super::work::limit_touched;
+use super::{rewrite, seals};
 use crate::store::seals::{SealCall, SealReturn};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use bytes::Bytes;
@@ -50,9 +50,12 @@ async fn ensure_chain(cx: &Cx, dir: Gfid) -> Result<bool, Errno> {
         if found.as_ref() != Some(&wanted) {
             let Place::At { parent, name } = wanted else { continue };
             if !is_move_left_to_repair(cx, found.clone(), parent).await? {
-                if may_have_lost_place(cx, at, found).await? {
+                if may_have_lost_place(cx, at, found.clone()).await? {
                     cx.look_at(at, false);
                     continue;
+                }
+                if found.is_none() {
+                    rewrite::before_creation(cx, at).await?;
                 }
                 place(cx, at, parent, name).await?;
             }
@@ -100,9 +103,6 @@ async fn place(cx: &Cx, dir: Gfid, parent: Gfid, name: Bytes) -> Result<(), Errn
                 cx.touch(parent);
                 cx.touch(dir);
                 cx.healed();
-                if before.is_none() {
-                    cx.note_unfilled(dir);
-                }
                 if before.is_none() && !cx.planned(dir) {
                     cx.look_at(dir, true);
                 }
@@ -362,11 +362,11 @@ pub(super) async fn link(cx: &Cx, parent: Gfid, name: &Bytes, gfid: Gfid) -> Res
                     return Err(Errno::ENOENT);
                 }
                 let make = HealCall::Make { gfid, kind: source.attr.kind, rdev: source.attr.rdev, target: source.target.clone() };
+                rewrite::before_creation(cx, gfid).await?;
                 wire::done(cx.tell(make).await?)?;
                 // One that the plan has passed already appeared since: the change set knows it. One that it has not
                 // reached yet is filled in its turn.
                 if !cx.span.ends_before(gfid) {
-                    cx.note_unfilled(gfid);
                     cx.look_at(gfid, true);
                 }
             }

@@ -12,9 +12,9 @@ use super::proof::{
     Proof, excuse_unreadable, has_irreparable_lost_write, hold_if_cut, hold_if_newer, hold_range, mark_both_unreadable, pass_on_damage,
     pass_on_imbalance, remove_unknown_names, verify_size, verify_source,
 };
-use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
+use super::{rewrite, seals};
 use crate::store::seals::SealCall;
 use brickraft_copy::attr_differs;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid};
@@ -356,12 +356,14 @@ async fn heal_pair(cx: &Cx, gfid: Gfid, source: Option<ObjectInfo>, target: Opti
         return Ok(());
     }
     cx.counts().objects_checked += 1;
-    if source.attr.kind == FileKind::Dir {
+    let is_dir = source.attr.kind == FileKind::Dir;
+    if is_dir {
         limit_touched(cx).await?;
     }
-    let result = heal_object(cx, source, target, &item).await;
-    if result.is_ok() {
-        cx.state().unfilled.remove(&gfid);
+    let mut result = heal_object(cx, source, target, &item).await;
+    // What was refused may be one of its names.
+    if result.is_ok() && (!is_dir || !cx.is_repair || lock(cx.refused()).is_empty()) {
+        result = rewrite::after_healing(cx, gfid).await;
     }
     // If damage and not a user has taken it away meanwhile, no later round brings it up.
     if result == Err(Errno::ENOENT) && cx.is_first_retry(gfid) {
@@ -386,6 +388,9 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
         seals::call(cx, cx.target, SealCall::Disown { gfid }).await?;
         target = None;
     }
+    if damage.is_some() && permit.is_some() {
+        rewrite::begin(cx, cx.target, gfid).await?;
+    }
     if source.attr.kind == FileKind::Dir {
         heal_dir(cx, gfid, target.as_ref(), item).await?;
         if let Some(permit) = permit {
@@ -407,6 +412,8 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
             }
             hold_if_cut(cx, (&source.attr, &found), &target.attr, &item.data).await?;
             hold_if_newer(cx, &source.attr, &target.attr, &item.data).await;
+        } else if cx.is_repair {
+            rewrite::before_creation(cx, gfid).await?;
         }
         copy_verified(cx, permit, &source, target.as_ref(), &ranges).await?;
         if cx.state().unconfirmed_sizes.remove(&gfid) || is_outdated {
@@ -421,7 +428,10 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
         damage
     };
     match (damage, permit) {
-        (Some(digests), _) => pass_on_damage(cx, gfid, digests).await,
+        (Some(digests), _) => {
+            pass_on_damage(cx, gfid, digests).await?;
+            rewrite::finish(cx, cx.target, gfid).await
+        }
         (None, Some(_)) => seals::take_version(cx, cx.target, gfid, &found).await,
         (None, None) => Ok(()),
     }

@@ -40,6 +40,8 @@ pub struct Seal {
     pub version: u64,
     /// That change was made to a copy that had not been compared with another one, and so may have lost an earlier write.
     pub is_unconfirmed: bool,
+    /// A repair has begun to write this copy. The version is that of the repair's source.
+    pub is_unfinished: bool,
     pub digests: Option<Digests>,
     /// The sum of a directory's names.
     pub names: Option<u64>,
@@ -66,8 +68,13 @@ impl Evidence {
         Some(self.recorded().names? ^ self.names?)
     }
 
+    /// See [`Seal::is_unfinished`].
+    pub fn is_unfinished(&self) -> bool {
+        self.recorded().is_unfinished
+    }
+
     pub fn has_wrong_attributes(&self) -> bool {
-        self.recorded().digests.is_some_and(|recorded| recorded != self.digests)
+        self.is_unfinished() || self.recorded().digests.is_some_and(|recorded| recorded != self.digests)
     }
 
     pub fn has_wrong_names(&self) -> bool {
@@ -84,12 +91,13 @@ impl Evidence {
 
     /// Whether all that was looked at is recorded, and matches.
     pub fn is_verified(&self) -> bool {
-        self.recorded().digests == Some(self.digests) && self.names.is_none_or(|_| self.imbalance() == Some(0))
+        !self.is_unfinished() && self.recorded().digests == Some(self.digests) && self.names.is_none_or(|_| self.imbalance() == Some(0))
     }
 
     /// Whether reading the object could return wrong bytes.
     pub fn is_unreadable(&self) -> bool {
-        self.recorded().digests.is_some_and(|recorded| (recorded.identity, recorded.layout) != (self.digests.identity, self.digests.layout))
+        let reads_otherwise = |recorded: Digests| (recorded.identity, recorded.layout) != (self.digests.identity, self.digests.layout);
+        self.is_unfinished() || self.recorded().digests.is_some_and(reads_otherwise)
     }
 }
 
@@ -160,6 +168,10 @@ pub enum SealCall {
     /// A healed copy takes the version in its source's seal, if that is higher and the two seals are otherwise equal.
     /// A directory whose names still differ takes the lowest version, so that it does not tie. Answers whether the copy is still damaged.
     TakeVersion { gfid: Gfid, source: Seal },
+    /// Marks an object as unfinished, at once or when it is created. `version` is that of the copy that it is to become.
+    BeginRewrite { gfid: Gfid, version: u64 },
+    /// Syncs the data of an unfinished object, and clears the mark.
+    FinishRewrite { gfid: Gfid },
 }
 
 /// The result of a [`SealCall`].

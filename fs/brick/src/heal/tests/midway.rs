@@ -11,9 +11,9 @@ use rustix::fs::{Mode, XattrFlags};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-const OBJECT: Gfid = Gfid([1; 16]);
+pub const OBJECT: Gfid = Gfid([1; 16]);
 
-fn apply(store: &mut DirStore, seq: u64, fop: &Fop) {
+pub fn apply(store: &mut DirStore, seq: u64, fop: &Fop) {
     *store.stamp() = Stamp::Operation(seq);
     store.apply(fop, &OpCtx { time: TimeSpec { sec: seq.cast_signed(), nsec: 0 } }).expect("a change");
     *store.stamp() = Stamp::Unknown;

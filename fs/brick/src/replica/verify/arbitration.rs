@@ -171,7 +171,8 @@ impl Arbitration {
                 let has_other_data = !lost.reads_like(&won);
                 // The other blocks of a copy with a bad one may be newer than the winner's.
                 let is_newer = copy.evidence.recorded().version > winner.evidence.recorded().version;
-                let is_proven = if has_other_data { copy.has_errors && !is_newer } else { copy.is_damaged() };
+                let is_proven =
+                    if has_other_data { (copy.has_errors || copy.evidence.is_unfinished()) && !is_newer } else { copy.is_damaged() };
                 self.actions.extend((!is_proven).then(|| Action {
                     peer: brick,
                     step: CopyStep::save(gfid, path, has_other_data),

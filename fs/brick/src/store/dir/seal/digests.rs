@@ -42,10 +42,10 @@ pub const fn has_xattrs(digests: Digests) -> bool {
     digests.xattrs != 0 || digests.layout != 0
 }
 
-/// Whether an object contradicts the digests in its record. Errors are left to the operation itself.
+/// Whether an object is unfinished, or contradicts the digests in its record. Errors are left to the operation itself.
 pub fn contradict(record: &Record, at: At<'_>, stat: &Stat, is_thorough: bool) -> bool {
-    let Some(recorded) = record.seal.and_then(|seal| seal.digests) else { return false };
-    compute(record.gfid, at, stat, is_thorough || has_xattrs(recorded)).is_ok_and(|actual| actual != recorded)
+    let differs = |recorded| compute(record.gfid, at, stat, is_thorough || has_xattrs(recorded)).is_ok_and(|actual| actual != recorded);
+    record.seal.is_some_and(|seal| seal.is_unfinished || seal.digests.is_some_and(differs))
 }
 
 /// Whether an object has another kind, device or link text than its seal has recorded.

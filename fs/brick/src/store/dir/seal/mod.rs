@@ -7,6 +7,7 @@ pub mod plain;
 mod positions;
 pub mod record;
 pub mod reindex;
+mod rewrite;
 pub mod sealer;
 mod versions;
 
@@ -222,6 +223,8 @@ impl SealStore for DirStore {
                 self.index.sealer.take_version(obj.at(self.index.private()), source)?;
                 return Ok(SealReturn::Answer(self.is_broken(gfid, false)));
             }
+            SealCall::BeginRewrite { gfid, version } => rewrite::begin(&mut self.index, gfid, version)?,
+            SealCall::FinishRewrite { gfid } => rewrite::finish(self, gfid)?,
             SealCall::Reindex { parent, ref name, gfid } => {
                 self.mark_dirty(gfid.bucket())?;
                 return reindex::restore_confirmed(&mut self.index, parent, name, gfid).map(SealReturn::Answer);

@@ -17,10 +17,17 @@ const HAS_DIGESTS: u8 = 0x10;
 const HAS_NAMES: u8 = 0x20;
 const HEADER_IS_APART: u8 = 0x40;
 const IS_UNCONFIRMED: u8 = 0x80;
+/// One more flag, in the version.
+const IS_UNFINISHED: u64 = 1 << 63;
 
 /// No object matches this.
-pub const BROKEN: Seal =
-    Seal { version: 0, is_unconfirmed: false, digests: Some(Digests { identity: 0, rights: 0, xattrs: 0, layout: 0 }), names: None };
+pub const BROKEN: Seal = Seal {
+    version: 0,
+    is_unconfirmed: false,
+    is_unfinished: false,
+    digests: Some(Digests { identity: 0, rights: 0, xattrs: 0, layout: 0 }),
+    names: None,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
@@ -42,8 +49,9 @@ impl Record {
         let header = (flags & HEADER_IS_APART == 0).then(|| rest[..usize::from(flags & 15).min(TAIL_BYTES)].to_vec());
         let digests = (flags & HAS_DIGESTS != 0).then_some(Digests { identity, rights, xattrs, layout });
         let seal = Seal {
-            version,
+            version: version & !IS_UNFINISHED,
             is_unconfirmed: flags & IS_UNCONFIRMED != 0,
+            is_unfinished: version & IS_UNFINISHED != 0,
             digests,
             names: (flags & HAS_NAMES != 0).then(|| rest.get_u64_le()),
         };
@@ -56,12 +64,12 @@ impl Record {
     fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(RECORD_BYTES);
         value.put_slice(&self.gfid.0);
-        let Some(Seal { version, is_unconfirmed, digests, names }) = self.seal else { return value };
+        let Some(Seal { version, is_unconfirmed, is_unfinished, digests, names }) = self.seal else { return value };
         let header = self.header.as_ref().map_or(HEADER_IS_APART, |header| header.len() as u8);
         value.put_u8(
             header | digests.map_or(0, |_| HAS_DIGESTS) | names.map_or(0, |_| HAS_NAMES) | if is_unconfirmed { IS_UNCONFIRMED } else { 0 },
         );
-        value.put_u64_le(version);
+        value.put_u64_le(version | if is_unfinished { IS_UNFINISHED } else { 0 });
         let Digests { identity, rights, xattrs, layout } = digests.unwrap_or_default();
         [identity, rights, xattrs, layout].into_iter().for_each(|digest| value.put_u32_le(digest));
         match names {
@@ -110,8 +118,8 @@ mod tests {
     fn any_flipped_bit_breaks_the_seal() {
         let digests = Some(Digests { identity: 1, rights: 2, xattrs: 3, layout: 4 });
         for (names, header) in [(Some(5), Some(vec![])), (None, Some(vec![6; TAIL_BYTES])), (None, None)] {
-            let record =
-                Record { gfid: Gfid([7; 16]), seal: Some(Seal { version: 8, is_unconfirmed: names.is_some(), digests, names }), header };
+            let seal = Seal { version: 8, is_unconfirmed: names.is_some(), is_unfinished: header.is_none(), digests, names };
+            let record = Record { gfid: Gfid([7; 16]), seal: Some(seal), header };
             assert_eq!(Record::decode(&record.encode()).as_ref(), Some(&record));
             for bit in 0..RECORD_BYTES * 8 {
                 let mut value = record.encode();

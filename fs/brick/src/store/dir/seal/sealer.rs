@@ -10,22 +10,38 @@ use crate::store::dir::namespace::far::name_of;
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::seals::{Digests, FIRST_VERSION, Seal, Stamp, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+use brickraft_vocabulary::lru::Lru;
 use std::fs::File;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Far more objects than a repair has in flight.
+const REWRITES_MAX: usize = 4096;
 
 /// As [`name_hash`], for a name's path.
 pub fn entry_hash(path: &[u8], gfid: Gfid) -> u64 {
     name_hash(name_of(path), gfid)
 }
 
-#[derive(Default)]
 pub struct Sealer {
     /// New objects get seals.
     pub is_on: bool,
     pub stamp: Stamp,
     pub versions: VersionCache,
+    rewrites: Mutex<Lru<Gfid, u64>>,
+}
+
+impl Default for Sealer {
+    fn default() -> Self {
+        Self { is_on: false, stamp: Stamp::default(), versions: VersionCache::default(), rewrites: Mutex::new(Lru::new(REWRITES_MAX)) }
+    }
 }
 
 impl Sealer {
+    /// The objects that a repair is about to create, with their versions. They are unfinished from the start.
+    pub fn rewrites(&self) -> MutexGuard<'_, Lru<Gfid, u64>> {
+        self.rewrites.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Writes a record, and caches its version.
     pub fn write(&self, at: At<'_>, record: &Record) -> Res<()> {
         record.write(at)?;
@@ -41,6 +57,7 @@ impl Sealer {
             _ if self.versions.contradicts(record.gfid, seal.version) => return record.write(at),
             Stamp::Operation(version) => version,
             Stamp::Keep => return record.write(at),
+            Stamp::Unknown if seal.is_unfinished => return record.write(at),
             Stamp::Unknown => 0,
         };
         seal.is_unconfirmed = !self.versions.is_confirmed(record.gfid);
@@ -56,7 +73,7 @@ impl Sealer {
         let Some(record @ Record { seal: Some(own), .. }) = Record::read(at)? else { return Ok(()) };
         let has_other_names = own.names.zip(source.names).is_some_and(|(ours, theirs)| ours != theirs);
         let seal = match own.version {
-            version if version >= source.version => return Ok(()),
+            version if version >= source.version || own.is_unfinished || source.is_unfinished => return Ok(()),
             _ if (own.digests, own.names) == (source.digests, source.names) => source,
             // The heal has compared only the names that have changed, and the others may be from before a lost write.
             0 if has_other_names && !source.is_unconfirmed => Seal { version: FIRST_VERSION, ..own },
@@ -70,10 +87,14 @@ impl Sealer {
         if !self.is_on {
             return Record { gfid, seal: None, header: None }.write(at);
         }
-        let (stat, version) = (at.stat()?, if let Stamp::Operation(version) = self.stamp { version } else { 0 });
+        let (version, is_unfinished) = match self.stamp {
+            Stamp::Operation(version) => (version, false),
+            Stamp::Keep | Stamp::Unknown => self.rewrites().get(gfid).map_or((0, false), |version| (version, true)),
+        };
+        let stat = at.stat()?;
         let (digests, names) = (Some(compute(gfid, at, &stat, false)?), sys::is_dir(&stat).then_some(0));
         let header = Some(if sys::kind(&stat) == FileKind::File { new_header() } else { Vec::new() });
-        self.write(at, &Record { gfid, seal: Some(Seal { version, is_unconfirmed: false, digests, names }), header })?;
+        self.write(at, &Record { gfid, seal: Some(Seal { version, is_unconfirmed: false, is_unfinished, digests, names }), header })?;
         self.versions.confirm(gfid, version);
         Ok(())
     }

@@ -1,0 +1,109 @@
+//! A repair that ends after any call leaves no half-written copy that verifies, and the heal that follows spreads none.
+
+use super::midway::{OBJECT, apply};
+use super::stores::dir_store;
+use super::*;
+use crate::heal::copies::{CopyStep, Observation};
+use crate::heal::healer::Absence;
+use crate::heal::judge::judge;
+use crate::heal::wire::Side;
+use crate::store::DirStore;
+use crate::store::seals::SealStore;
+use brickraft_vocabulary::fop::Fop;
+use std::fs;
+use tempfile::TempDir;
+
+const FILE: Gfid = Gfid([2; 16]);
+
+/// Returns whether the work has ended within so many `calls`.
+fn run(work: &mut impl Work, [local, remote]: [&mut DirStore; 2], mut calls: usize) -> bool {
+    let wire = work.task().wire().clone();
+    wire.allow_messages();
+    let mut may_call = || calls.checked_sub(1).map(|left| calls = left).is_some();
+    loop {
+        let mut is_cut = false;
+        let step = work.step_or_defer(NOW, &mut |_, call| {
+            is_cut |= !may_call();
+            (!is_cut).then(|| execute(local, call))
+        });
+        if is_cut || step == Step::Finished {
+            return !is_cut;
+        }
+        while let Some((id, side, message)) = wire.pop_message() {
+            if !may_call() {
+                return false;
+            }
+            let store = if side == Side::Local { &mut *local } else { &mut *remote };
+            let result = SealStore::execute(store, &seals::decode(&message).expect("a call"));
+            wire.put_answer(id, postcard::to_allocvec(&result).expect("plain data").into());
+        }
+        while let Some((id, call)) = work.poll_call() {
+            work.on_return(id, execute(remote, &call));
+        }
+    }
+}
+
+/// Two bricks with `it/file`. The first has lost both.
+fn bricks() -> ([DirStore; 2], [TempDir; 2]) {
+    let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let (mut stores, (mode, uid, gid)) = (temp.each_ref().map(dir_store), (0o750, 0, 0));
+    for store in &mut stores {
+        store.enable();
+        apply(store, 2, &Fop::MkDir { parent: Gfid::ROOT, name: "it".into(), gfid: OBJECT, mode, uid, gid });
+        apply(store, 3, &Fop::Create { parent: OBJECT, name: "file".into(), gfid: FILE, mode, uid, gid, open: false });
+        apply(store, 4, &Fop::SetXattr { gfid: FILE, name: "user.a".into(), value: "ok".into(), flags: 0 });
+        fs::write(store.path().join("it/file"), "data").expect("write");
+    }
+    fs::remove_dir_all(stores[0].path().join("it")).expect("remove");
+    fs::remove_file(stores[0].path().join(format!(".brickraft/index/02/02/{FILE}"))).expect("unlink");
+    (stores, temp)
+}
+
+fn observe([first, second]: &mut [DirStore; 2], gfid: Gfid) -> [Observation; 2] {
+    let of = |stores: [&mut DirStore; 2]| {
+        let mut step = CopyStep::observe(gfid, true);
+        assert!(run(&mut step, stores, usize::MAX));
+        step.observation().expect("an observation")
+    };
+    [of([second, first]), of([first, second])]
+}
+
+fn repair(stores: &mut [DirStore; 2], gfid: Gfid, calls: usize) -> bool {
+    let copies = observe(stores, gfid);
+    let verdict = judge(&copies.each_ref().map(|copy| copy.candidate(copy.value()))).expect("a winner");
+    assert_eq!(copies[verdict.winner()].value(), copies[1].value(), "{copies:?}");
+    run(&mut CopyStep::overwrite(Direction::Pull, gfid, &copies, verdict, 0), stores.each_mut(), calls)
+}
+
+fn heal(stores: &mut [DirStore; 2], absence: Absence, calls: usize) -> bool {
+    let plan = HealPlan::objects([Gfid::ROOT, OBJECT, FILE]);
+    run(&mut Healer::of_return(plan, Default::default(), RETURNING, absence), stores.each_mut(), calls)
+}
+
+#[test]
+fn an_interrupted_repair_never_spoils_the_good_copy() {
+    let restores: [fn(&mut [DirStore; 2], usize) -> bool; 2] =
+        [|stores, calls| repair(stores, Gfid::ROOT, calls), |stores, calls| heal(stores, Absence::default(), calls)];
+    for (restore, is_restart) in restores.into_iter().flat_map(|restore| [(restore, true), (restore, false)]) {
+        for calls in 0.. {
+            let (mut stores, _temp) = bricks();
+            let good = [OBJECT, FILE].map(|gfid| observe(&mut stores, gfid)[1].value());
+            let has_ended = restore(&mut stores, calls);
+            assert!(heal(&mut stores, Absence { is_restart, ..Absence::default() }, usize::MAX));
+            for (gfid, good) in [OBJECT, FILE].into_iter().zip(&good) {
+                let [ours, theirs] = observe(&mut stores, gfid);
+                assert!(theirs.value() == *good && !theirs.is_damaged(), "after {calls} calls: {theirs:?}");
+                assert!(ours.value() == *good || (!has_ended && !ours.evidence.is_verified()), "after {calls} calls: {ours:?}");
+            }
+            for gfid in [Gfid::ROOT, OBJECT, FILE] {
+                assert!(repair(&mut stores, gfid, usize::MAX));
+                let [ours, theirs] = observe(&mut stores, gfid);
+                assert!(ours.value() == theirs.value() && ours.evidence.is_verified(), "after {calls} calls: {ours:?}");
+            }
+            if has_ended {
+                assert!(calls > 10, "nothing was restored");
+                break;
+            }
+        }
+    }
+}
