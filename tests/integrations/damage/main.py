@@ -2,7 +2,7 @@
 
 sample, pairs, full   damage to what a walk of a brick finds; see plans.py. `full` takes weeks without filters
 replays               the same, for faults that were found in one scenario
-interruptions         the same, with crashes in the middle of the repairs.
+interruptions         the same, with crashes in the middle of the repairs
 blocks                damage to each used metadata block of an ext4 and an XFS image, with and without fsck
 power-cuts            power cuts under load, without damage
 upgrade               the same while a volume of the --released program is upgraded

@@ -28,6 +28,12 @@ fn no_damage_to_one_copy_loses_anything() {
 }
 
 #[test]
+#[ignore = "needs soak"]
+fn no_crash_during_a_repair_loses_anything() {
+    run_tester(&["interruptions", "--jobs=3"]);
+}
+
+#[test]
 #[ignore = "needs soak, mkfs.xfs"]
 fn no_damaged_metadata_block_loses_anything() {
     run_tester(&["blocks", "--jobs=4"]);

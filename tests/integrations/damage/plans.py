@@ -41,6 +41,7 @@ INTERRUPTED_MAX = 12
 REPLAYS = {
     ("primary", "dirty", "list", 1, 5): ["pointer it text swap", "snapshot far/ID.ID entry remove", "directory far/top.ID entry remove"],
     ("primary", "clean", "change", 1, 5): ["snapshot far/ID.ID entry remove", "[!b]* * trusted.brickraft.gfid zero"],
+    ("primary", "dirty", "change", 1, 5): ["brick index names zero", "brick index/XX entry remove"],
     ("primary", "power-cut", "change", 1, 5): ["brick index names zero"],
     ("secondary", "takeover", "rebalance", 2, 5): ["[dm]* it* entry [fr]*"],
     ("primary", "stopped", "change", 1, 5): ["snapshot index/XX/XX/ID.dir text flip", "snapshot far/ID.ID entry flip"],
@@ -52,7 +53,7 @@ REPLAYS = {
     ("primary", "stopped", "read", 2, 5): ["brick far names zero", "brick sums/XX inode unreadable"],
     ("primary", "power-cut", "read", 2, 5): ["brick far entry flip", "brick far/snapshots trusted.brickraft.gfid remove"],
     ("secondary", "clean", "change", 2, 5): ["directory it*"],
-    ("secondary", "takeover", "scrub", 2, 5): ["brick index entry remove"],
+    ("secondary", "takeover", "scrub", 2, 5): ["brick index entry remove", "brick far entry remove"],
     ("survivor", "dirty", "read", 2, 5): ["brick index entry remove", "brick index names zero"],
     ("survivor", "mid-heal", "read", 2, 5): ["brick index entry *", "brick .brickraft entry remove"],
     ("secondary", "clean", "list", 3, 5): ["brick far entry remove"],
