@@ -63,6 +63,8 @@ class Target:
     other: Entry | None
     # Takes the inode's number.
     make_unreadable: Callable[[int], None]
+    # The names of each inode of the brick, by its number.
+    all_links: dict[int, list[Path]]
 
     def actions(self) -> dict[tuple[str, str], Callable[[], object]]:
         """By part and damage. Each one changes something."""
@@ -104,6 +106,8 @@ class Target:
                     found["text", damage] = partial(self.set_text, new)
         elif entry.content:
             found["names", "zero"] = lambda: remove(*path.iterdir())
+            if entry.gfid:
+                found["tree", "remove"] = self.remove_tree
             if self.deleted:
                 found["names", "revert"] = self.restore_deleted
                 found["names-and-inode", "revert"] = self.revert_directory
@@ -135,6 +139,11 @@ class Target:
         """The name gets an equal inode of its own."""
         remove(self.entry.path)
         create(self.entry)
+
+    def remove_tree(self) -> None:
+        """One block has the inodes of a directory and of its files."""
+        files = {path.lstat().st_ino for path in self.entry.path.rglob("*") if not stat.S_ISDIR(path.lstat().st_mode)}
+        remove(*(link for number in files for link in self.all_links[number]), self.entry.path)
 
     def restore_deleted(self) -> None:
         for entry in self.deleted:

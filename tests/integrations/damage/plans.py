@@ -35,7 +35,7 @@ LISTED = [Case(feature, "it", *damage) for feature in ["small", "large"] for dam
 # A snapshot must not take a lost version for an unchanged object.
 LISTED += [Case("snapshot", "far/ID.ID/1/it", "entry", "remove"), Case("directory", "it/empty", "size", "flip")]
 LISTINGS = [Scenario("primary", moment, "list", 2, LEVELS[0]) for moment in ["dirty", "stopped"]]
-REWRITTEN = [("inode", "remove"), ("entry", "remove"), ("inode", "revert"), ("inode", "zero"), ("names-and-inode", "revert"), ("data", "truncate")]
+REWRITTEN = [("inode", "remove"), ("tree", "remove"), ("entry", "remove"), ("inode", "revert"), ("inode", "zero"), ("names-and-inode", "revert"), ("data", "truncate")]
 INTERRUPTED_MAX = 12
 # Faults that need their scenario, which `pairs` may not choose for them. These are shell patterns.
 REPLAYS = {

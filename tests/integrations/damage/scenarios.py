@@ -32,7 +32,8 @@ FORGED_NAMES = [("entry", "flip"), ("entry", "revert"), ("names", "revert"), ("n
 # The brick's identity, and the directories above it.
 IDENTITY = [(SHARED, label) for label in ["brick", ".brickraft", "root"]]
 # These take the specimens' notes with them.
-REMOVALS = [("far/top.ID", "entry", "remove"), ("far/top.ID", "names", "zero"), ("far", "entry", "remove"), ("far", "entry", "flip"), ("far", "names", "zero")]
+REMOVALS = [(label, *damage) for label in ["far/top.ID", "far"] for damage in [("entry", "remove"), ("tree", "remove"), ("names", "zero")]]
+REMOVALS += [("far", "entry", "flip")]
 
 
 class Case(NamedTuple):
@@ -122,7 +123,7 @@ class Round:
         found, gone = {}, {it.gfid: it.path for it in self.earlier.values() if it.gfid and it.is_directory and not it.path.exists()}
         for (owner, label), entry in entries.items():
             earlier, other = self.earlier.get((owner, label)), entries.get((control(self.model.features.get(owner, SHARED)), label))
-            found[owner, label] = Target(entry, links[entry.inode.st_ino], earlier, deleted[entry.path], gone.get(entry.gfid), other, self.unreadable.append)
+            found[owner, label] = Target(entry, links[entry.inode.st_ino], earlier, deleted[entry.path], gone.get(entry.gfid), other, self.unreadable.append, links)
         return found
 
     def take_role(self) -> None:

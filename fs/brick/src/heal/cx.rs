@@ -35,7 +35,7 @@ pub(super) struct State {
     /// Objects that the target has got for a name or a place. They are still empty, whatever their seals say.
     pub unfilled: BTreeSet<Gfid>,
     /// Directories that the source has got back, and that are unfinished until their names are back too.
-    pub unfinished_dirs: Vec<Gfid>,
+    pub unfinished_dirs: BTreeSet<Gfid>,
     /// Objects that have vanished while they were healed, and are looked at once more.
     retried: BTreeSet<Gfid>,
     /// Objects that only the target has.

@@ -100,7 +100,7 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
         let Some(there) = cx.stat(cx.target, gfid).await? else { return Ok(false) };
         if cx.stat(cx.source, gfid).await?.is_none() {
             rewrite::begin(cx, cx.source, gfid).await?;
-            cx.state().unfinished_dirs.push(gfid);
+            cx.state().unfinished_dirs.insert(gfid);
         }
         Some((ExactAttr::from(&there.attr), wire::xattrs(cx.tell(HealCall::Xattrs { gfid }).await?)?))
     } else {

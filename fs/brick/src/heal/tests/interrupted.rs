@@ -10,6 +10,7 @@ use crate::heal::wire::Side;
 use crate::store::DirStore;
 use crate::store::seals::SealStore;
 use brickraft_vocabulary::fop::Fop;
+use std::collections::BTreeSet;
 use std::fs;
 use tempfile::TempDir;
 
@@ -75,6 +76,10 @@ fn repair(stores: &mut [DirStore; 2], gfid: Gfid, calls: usize) -> bool {
     run(&mut CopyStep::overwrite(Direction::Pull, gfid, &copies, verdict, 0), stores.each_mut(), calls)
 }
 
+fn without_changes(is_restart: bool) -> Absence {
+    Absence { is_restart, changed: Some(BTreeSet::new()), ..Absence::default() }
+}
+
 fn heal(stores: &mut [DirStore; 2], absence: Absence, calls: usize) -> bool {
     let plan = HealPlan::objects([Gfid::ROOT, OBJECT, FILE]);
     run(&mut Healer::of_return(plan, Default::default(), RETURNING, absence), stores.each_mut(), calls)
@@ -83,13 +88,13 @@ fn heal(stores: &mut [DirStore; 2], absence: Absence, calls: usize) -> bool {
 #[test]
 fn an_interrupted_repair_never_spoils_the_good_copy() {
     let restores: [fn(&mut [DirStore; 2], usize) -> bool; 2] =
-        [|stores, calls| repair(stores, Gfid::ROOT, calls), |stores, calls| heal(stores, Absence::default(), calls)];
+        [|stores, calls| repair(stores, Gfid::ROOT, calls), |stores, calls| heal(stores, without_changes(false), calls)];
     for (restore, is_restart) in restores.into_iter().flat_map(|restore| [(restore, true), (restore, false)]) {
         for calls in 0.. {
             let (mut stores, _temp) = bricks();
             let good = [OBJECT, FILE].map(|gfid| observe(&mut stores, gfid)[1].value());
             let has_ended = restore(&mut stores, calls);
-            assert!(heal(&mut stores, Absence { is_restart, ..Absence::default() }, usize::MAX));
+            assert!(heal(&mut stores, without_changes(is_restart), usize::MAX));
             for (gfid, good) in [OBJECT, FILE].into_iter().zip(&good) {
                 let [ours, theirs] = observe(&mut stores, gfid);
                 assert!(theirs.value() == *good && !theirs.is_damaged(), "after {calls} calls: {theirs:?}");
@@ -106,4 +111,13 @@ fn an_interrupted_repair_never_spoils_the_good_copy() {
             }
         }
     }
+}
+
+#[test]
+fn a_file_that_may_have_been_lost_with_its_directory_is_held_for_good() {
+    let (mut stores, _temp) = bricks();
+    assert!(heal(&mut stores, Absence::default(), usize::MAX));
+    let held = fs::read_dir(stores[1].path().join(".brickraft/held/permanent")).expect("held objects");
+    let contents: Vec<_> = held.map(|entry| fs::read(entry.expect("an entry").path()).expect("read")).collect();
+    assert_eq!(contents, [b"data"]);
 }
