@@ -88,7 +88,7 @@ SCENARIOS = [
     if copies > 1 or (role == "primary" and moment != "takeover" and use != "heal")
 ]
 # Without seals, nothing marks a copy as half-written.
-INTERRUPTIONS = [Scenario(role, "stopped", INTERRUPT, copies, SEALED_LEVEL) for role in ["primary", "secondary", "survivor"] for copies in [2, 3]]
+INTERRUPTIONS = [Scenario(role, "stopped", INTERRUPT, copies, SEALED_LEVEL) for role in MOMENTS for copies in [2, 3]]
 
 
 def control(feature: str) -> str:
@@ -163,7 +163,8 @@ class Round:
             bed.send(signal.SIGCONT, *bed.servers)
         elif role == "returning":
             yield
-            bed.boot(VICTIM)
+            if self.scenario.use != INTERRUPT:
+                bed.boot(VICTIM)
         elif moment == "stopped":
             bed.volume("stop")
             bed.detach(VICTIM)

@@ -15,7 +15,8 @@ from cluster import SERVERS, SOURCE, VOLUME, Cluster, Failure
 
 # Commands go to ADMIN. Only VICTIM's disk is damaged.
 ADMIN, VICTIM, PEER = SERVERS
-MOUNT = Path("/run/mount")
+# Not /run/mount, where mount(8) keeps its table.
+MOUNT = Path("/run/volume")
 HEAD_BYTES = 4 << 20
 BLOCK_BYTES = 4096
 SYNC_SECONDS = 1

@@ -4,7 +4,7 @@ use super::calls::{BlockCall, Fix, Patch};
 use super::layout::{REGION_BLOCKS, blocks_of_region};
 use super::*;
 use crate::heal::blocks::{Reconciled, Reconciler};
-use crate::heal::{HealStore, Side, Step, Work};
+use crate::heal::{Direction, HealCall, HealPlan, HealStore, Healer, Side, Step, Work};
 use crate::store::{BrickMeta, DirStore, SimStore};
 use brickraft_vocabulary::checksum::{NO_SUM, SUM_OF_ZEROS, matches};
 use brickraft_vocabulary::fop::{Bucket, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, TimeSpec};
@@ -136,10 +136,27 @@ fn a_write_of_a_heal_does_not_confirm_a_wrong_size() {
         brick.write(0, vec![1; 9000]);
         let Brick { store, checksums, gfid } = &mut brick;
         store.heal_truncate(*gfid, size).unwrap();
-        let write = crate::heal::HealCall::Write { gfid: *gfid, hole: None, extents: vec![(0, vec![2; 4096].into())] };
+        let write = HealCall::Write { gfid: *gfid, hole: None, extents: vec![(0, vec![2; 4096].into())] };
         HealExecutor { checksums, store }.execute(&write).unwrap();
         assert_eq!(checksums.wrong_size(store, *gfid), Some(9000), "{size}");
     }
+}
+
+#[test]
+fn a_heal_does_not_rewrite_the_copy_that_it_has_repaired_its_source_from() {
+    let [mut source, mut target] = [simulated(), simulated()];
+    source.write(0, vec![1; 9000]);
+    target.write(0, vec![1; 9000]);
+    source.store.damage_flip(source.gfid, 5000, 0).unwrap();
+    let mut healer = Healer::new(Direction::Push, HealPlan::objects([source.gfid]));
+    let execute = |Brick { store, checksums, .. }: &mut Brick<SimStore>, call: &HealCall| HealExecutor { checksums, store }.execute(call);
+    while healer.step(Time(1), &mut |call| execute(&mut source, call)) != Step::Finished {
+        while let Some((id, call)) = healer.poll_call() {
+            assert!(!matches!(call, HealCall::Write { .. }));
+            healer.on_return(id, execute(&mut target, &call));
+        }
+    }
+    assert_eq!((healer.finished(), source.states()), (Some(Ok(())), vec![]));
 }
 
 #[test]

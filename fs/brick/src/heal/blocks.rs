@@ -201,9 +201,13 @@ impl Copies {
         let repairs =
             bad.filter_map(|(number, found)| Some((number, found, judge(&bad_and_stale_copy(found[0], found[1], may_be_written))?)));
         self.transfer(0, &repairs.collect::<Vec<_>>()).await?;
-        let blocks: Vec<_> = pairs(window.start, &self.check(&window).await?).collect();
+        // A crash in the middle of a needless write would destroy the block that the source was just repaired from.
+        let is_equal = |[source, target]: &[Block; 2]| {
+            [source, target].iter().all(|it| it.state == BlockState::Good) && source.actual == target.actual
+        };
+        let blocks: Vec<_> = pairs(window.start, &self.check(&window).await?).filter(|(_, found)| !is_equal(found)).collect();
         let is_bad = |(_, [source, _]): &(u64, [Block; 2])| source.state == BlockState::Bad;
-        for run in blocks.chunk_by(|a, b| !is_bad(a) && !is_bad(b)) {
+        for run in blocks.chunk_by(|a, b| a.0 + 1 == b.0 && !is_bad(a) && !is_bad(b)) {
             let ((block, [source, target]), gfid) = (run[0], self.gfid);
             if !is_bad(&run[0]) {
                 let (offset, len) = (block * BLOCK_BYTES, run.len() as u64 * BLOCK_BYTES);

@@ -249,10 +249,11 @@ impl Cx {
         }
     }
 
-    /// Returns whether it is new there.
-    pub fn note_unfilled(&self, gfid: Gfid) -> bool {
+    pub fn note_unfilled(&self, gfid: Gfid) {
         let mut state = self.state();
-        state.unfilled.len() < OBJECTS_MAX && state.unfilled.insert(gfid)
+        if state.unfilled.len() < OBJECTS_MAX {
+            state.unfilled.insert(gfid);
+        }
     }
 
     pub fn is_first_retry(&self, gfid: Gfid) -> bool {

@@ -16,8 +16,9 @@ use super::proof::{mark_both_unreadable, mark_unreadable};
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
 use super::{rewrite, seals};
-use crate::store::seals::{Retention, name_hash};
+use crate::store::seals::{Retention, Seal, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, NAME_BYTES_MAX};
+use brickraft_vocabulary::snapshot::layout::is_hidden;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -70,9 +71,36 @@ pub(super) async fn restore(cx: &Cx) -> Result<(), Errno> {
     }
     let dirs = std::mem::take(&mut cx.state().unfinished_dirs);
     for dir in dirs {
-        rewrite::finish(cx, cx.source, dir).await?;
+        finish_restored(cx, dir).await?;
     }
     Ok(())
+}
+
+/// Whether an object is to come back where no seal says whether it was deleted. A deletion is a change. But the journals reach back before
+/// the target left, so a file that only they show as written comes back too. It is then unreadable, and so is reported.
+pub(super) fn counts_as_lost(cx: &Cx, gfid: Gfid) -> bool {
+    cx.is_unchanged(gfid) || (cx.absence.changed.is_none() && has_missed_write(cx, gfid))
+}
+
+/// Decides about the target's `names` in a directory that the source has lost with its seal. The index may know nothing of them either,
+/// since one block has the inodes of a directory and of its first files. Those that may have been deleted are held.
+pub(super) async fn review_restored(cx: &Cx, dir: Gfid, names: &[&NameEntry]) -> Result<(), Errno> {
+    for &entry in names {
+        if counts_as_lost(cx, entry.gfid) && cx.stat(cx.source, entry.gfid).await?.is_none() {
+            cx.state().missed_by_seal.insert((dir, entry.clone()));
+        }
+    }
+    seals::retain(cx, &names.iter().map(|entry| entry.gfid).collect::<Vec<_>>(), Err(Retention::Permanent)).await
+}
+
+/// A snapshot takes a missing version for an unchanged object. So its directories stay damaged unless the target had all their names.
+async fn finish_restored(cx: &Cx, dir: Gfid) -> Result<(), Errno> {
+    if is_hidden(dir) && !cx.is_unchanged(dir) {
+        let found = seals::inspect_fully(cx, cx.source, dir, true).await?;
+        seals::replace(cx, cx.source, dir, &found, Seal { names: found.names.map(|sum| !sum), ..found.recorded() }).await?;
+        cx.state().unbalanced.insert(dir);
+    }
+    rewrite::finish(cx, cx.source, dir).await
 }
 
 /// Remembers a name that is to come back.

@@ -3,6 +3,7 @@
 use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, STRANGER};
 use super::cx::{Cx, lock};
 use super::judge::{Candidate, Integrity, Permit, Standing, judge};
+use super::loss::{counts_as_lost, review_restored};
 use super::rewrite;
 use super::seals::{self, inspect, inspect_fully, integrity};
 use super::wire::Side;
@@ -268,24 +269,23 @@ fn subset_with_sum(hashes: &[u64], sum: u64) -> Option<Vec<usize>> {
     (rest == 0).then(|| (0..hashes.len()).filter(|index| set >> index & 1 != 0).collect())
 }
 
-/// The source's seal does not say which of the `missing` names are lost. Returns how long those are held that may have been deleted.
-async fn review_without_seal(cx: &Cx, dir: Gfid, missing: &[&NameEntry], added: &[&NameEntry]) -> Result<Retention, Errno> {
-    cx.state().has_unexplained_names = true;
-    // A deletion is a change of its object. And a name of a file that has others would go without a trace.
-    for &entry in missing.iter().filter(|entry| added.iter().all(|new| new.gfid != entry.gfid)) {
-        if cx.is_unchanged(entry.gfid) || (!entry.is_dir && cx.stat(cx.source, entry.gfid).await?.is_some()) {
-            cx.state().missed_by_seal.insert((dir, entry.clone()));
-        }
-    }
-    Ok(Retention::Permanent)
-}
-
 /// Looks for the `missing` and `added` names that the source's seal contradicts. Returns how long the other missing ones are held.
 async fn explain_imbalance(cx: &Cx, dir: Gfid, found: &Evidence, missing: &[&NameEntry], added: &[&NameEntry]) -> Result<Retention, Errno> {
     let hashes: Vec<_> = missing.iter().chain(added).map(|entry| name_hash(&entry.name, entry.gfid)).collect();
     let sum = found.imbalance().unwrap_or_default() ^ cx.state().corrected.get(&dir).copied().unwrap_or_default();
     let Some(wrong) = subset_with_sum(&hashes[..missing.len()], sum).or_else(|| subset_with_sum(&hashes, sum)) else {
-        return review_without_seal(cx, dir, missing, added).await;
+        cx.state().has_unexplained_names = true;
+        for &entry in missing.iter().filter(|entry| added.iter().all(|new| new.gfid != entry.gfid)) {
+            // A name of a file that has others would go without a trace.
+            let is_lost = match cx.stat(cx.source, entry.gfid).await? {
+                Some(_) => !entry.is_dir || cx.is_unchanged(entry.gfid),
+                None => counts_as_lost(cx, entry.gfid),
+            };
+            if is_lost {
+                cx.state().missed_by_seal.insert((dir, entry.clone()));
+            }
+        }
+        return Ok(Retention::Permanent);
     };
     let (lost, extra) = wrong.split_at(wrong.partition_point(|index| *index < missing.len()));
     let extra: Vec<_> = extra.iter().map(|index| added[index - missing.len()]).collect();
@@ -347,10 +347,8 @@ pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>,
         cx.state().reviewed.entry(dir).and_modify(|is_done| *is_done = true);
     }
     [&mut names, &mut added].into_iter().for_each(|entries| entries.retain(|entry| entry.gfid != STRANGER));
-    let gfids: Vec<_> = names.iter().map(|entry| entry.gfid).collect();
     if cx.state().unfinished_dirs.contains(&dir) {
-        // Its seal was lost with it. The inodes of its files may have been in the same block.
-        return seals::retain(cx, &gfids, Err(review_without_seal(cx, dir, &names, &added).await?)).await.map(|()| true);
+        return review_restored(cx, dir, &names).await.map(|()| true);
     }
     if (names.is_empty() && added.is_empty()) || lock(&cx.restored).contains(&dir) {
         return Ok(true);
@@ -380,7 +378,7 @@ pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>,
             Err(explain_imbalance(cx, dir, &found, &names, &added).await?)
         }
     };
-    seals::retain(cx, &gfids, retention).await.map(|()| true)
+    seals::retain(cx, &names.iter().map(|entry| entry.gfid).collect::<Vec<_>>(), retention).await.map(|()| true)
 }
 
 #[cfg(test)]

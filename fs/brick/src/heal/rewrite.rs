@@ -1,7 +1,7 @@
 //! Marks a copy as unfinished while a repair writes it. Its brick is in sync, so after an interruption it would pass for a good copy.
 //!
-//! The target of an ordinary heal stays out of sync until the heal has ended. It needs the mark only while it gets a damaged copy, whose
-//! seal is broken last.
+//! The target of an ordinary heal stays out of sync until the heal has ended. It needs the mark only for what the next heal would not
+//! repeat: a damaged copy, whose seal is broken last, and a lost end of a file.
 
 use super::cx::Cx;
 use super::loss::has_missed_write;
@@ -31,7 +31,9 @@ pub(super) async fn of_source<T>(cx: &Cx, gfid: Gfid, restore: impl Future<Outpu
 
 /// The target is about to get an empty object, which is filled later.
 pub(super) async fn before_creation(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
-    if cx.note_unfilled(gfid) && cx.is_repair { begin(cx, cx.target, gfid).await } else { Ok(()) }
+    cx.note_unfilled(gfid);
+    // Each of a file's names may get here, and any of them may create it.
+    if cx.is_repair { begin(cx, cx.target, gfid).await } else { Ok(()) }
 }
 
 /// The target's object has been healed.

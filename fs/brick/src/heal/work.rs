@@ -388,7 +388,13 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
         seals::call(cx, cx.target, SealCall::Disown { gfid }).await?;
         target = None;
     }
-    if damage.is_some() && permit.is_some() {
+    // After an interruption, no journal would tell the next heal to fill it.
+    let has_lost_end = |target: &ObjectInfo| {
+        let size = target.attr.size;
+        target.attr.kind == FileKind::File && size < source.attr.size && item.data.iter().all(|(_, end)| *end <= size)
+    };
+    let is_marked = permit.is_some() && (damage.is_some() || (cx.absence.is_journaled && target.as_ref().is_some_and(has_lost_end)));
+    if is_marked {
         rewrite::begin(cx, cx.target, gfid).await?;
     }
     if source.attr.kind == FileKind::Dir {
@@ -427,14 +433,13 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
     } else {
         damage
     };
-    match (damage, permit) {
-        (Some(digests), _) => {
-            pass_on_damage(cx, gfid, digests).await?;
-            rewrite::finish(cx, cx.target, gfid).await
-        }
-        (None, Some(_)) => seals::take_version(cx, cx.target, gfid, &found).await,
-        (None, None) => Ok(()),
+    if let Some(digests) = damage {
+        pass_on_damage(cx, gfid, digests).await?;
     }
+    if is_marked {
+        rewrite::finish(cx, cx.target, gfid).await?;
+    }
+    if damage.is_none() && permit.is_some() { seals::take_version(cx, cx.target, gfid, &found).await } else { Ok(()) }
 }
 
 /// Its place and its names. The target holds the objects that lose their names, unless [`super::proof::review_names`] has a permit.

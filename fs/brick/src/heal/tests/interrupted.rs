@@ -44,8 +44,8 @@ fn run(work: &mut impl Work, [local, remote]: [&mut DirStore; 2], mut calls: usi
     }
 }
 
-/// Two bricks with `it/file`. The first has lost both.
-fn bricks() -> ([DirStore; 2], [TempDir; 2]) {
+/// Two bricks with a directory that has two names of a file.
+fn intact_bricks() -> ([DirStore; 2], [TempDir; 2]) {
     let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     let (mut stores, (mode, uid, gid)) = (temp.each_ref().map(dir_store), (0o750, 0, 0));
     for store in &mut stores {
@@ -53,8 +53,15 @@ fn bricks() -> ([DirStore; 2], [TempDir; 2]) {
         apply(store, 2, &Fop::MkDir { parent: Gfid::ROOT, name: "it".into(), gfid: OBJECT, mode, uid, gid });
         apply(store, 3, &Fop::Create { parent: OBJECT, name: "file".into(), gfid: FILE, mode, uid, gid, open: false });
         apply(store, 4, &Fop::SetXattr { gfid: FILE, name: "user.a".into(), value: "ok".into(), flags: 0 });
+        apply(store, 5, &Fop::Link { gfid: FILE, parent: OBJECT, name: "link".into() });
         fs::write(store.path().join("it/file"), "data").expect("write");
     }
+    (stores, temp)
+}
+
+/// The first has lost all of it.
+fn bricks() -> ([DirStore; 2], [TempDir; 2]) {
+    let (stores, temp) = intact_bricks();
     fs::remove_dir_all(stores[0].path().join("it")).expect("remove");
     fs::remove_file(stores[0].path().join(format!(".brickraft/index/02/02/{FILE}"))).expect("unlink");
     (stores, temp)
@@ -116,8 +123,28 @@ fn an_interrupted_repair_never_spoils_the_good_copy() {
 #[test]
 fn a_file_that_may_have_been_lost_with_its_directory_is_held_for_good() {
     let (mut stores, _temp) = bricks();
-    assert!(heal(&mut stores, Absence::default(), usize::MAX));
+    assert!(heal(&mut stores, Absence { changed: Some([FILE].into()), ..Absence::default() }, usize::MAX));
     let held = fs::read_dir(stores[1].path().join(".brickraft/held/permanent")).expect("held objects");
     let contents: Vec<_> = held.map(|entry| fs::read(entry.expect("an entry").path()).expect("read")).collect();
     assert_eq!(contents, [b"data"]);
+}
+
+#[test]
+fn an_end_that_an_interrupted_heal_has_not_filled_does_not_verify() {
+    let heal = |stores: &mut [DirStore; 2], calls| {
+        let plan = HealPlan { items: [(FILE, HealItem::default())].into(), ..HealPlan::default() };
+        let absence = Absence { is_journaled: true, ..Absence::default() };
+        run(&mut Healer::of_return(plan, Default::default(), RETURNING, absence), stores.each_mut(), calls)
+    };
+    for calls in 0.. {
+        let (mut stores, _temp) = intact_bricks();
+        fs::write(stores[1].path().join("it/file"), "d").expect("write");
+        let has_ended = heal(&mut stores, calls);
+        assert!(heal(&mut stores, usize::MAX));
+        let [ours, theirs] = observe(&mut stores, FILE);
+        assert!(if theirs.is_damaged() { !has_ended } else { ours.value() == theirs.value() }, "after {calls} calls: {theirs:?}");
+        if has_ended {
+            break;
+        }
+    }
 }

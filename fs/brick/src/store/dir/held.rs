@@ -110,7 +110,9 @@ impl Held {
 
     /// A heal has removed this name from `parent`.
     pub fn note_unlinked(&mut self, gfid: Gfid, parent: Gfid, path: Vec<u8>) {
-        let retention = self.announced.get(gfid).or_else(|| Some(self.unlinked.get(parent)?.1)).unwrap_or_default();
+        // One announcement covers all its names in a directory.
+        let earlier = self.unlinked.get(gfid).map(|(_, retention)| retention).filter(|retention| *retention == Retention::Permanent);
+        let retention = earlier.or_else(|| self.announced.get(gfid)).or_else(|| Some(self.unlinked.get(parent)?.1)).unwrap_or_default();
         self.announced.remove(gfid);
         self.unlinked.put(gfid, (path, retention));
     }
