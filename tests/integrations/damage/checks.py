@@ -64,6 +64,8 @@ class Checks:
         self.pending: list[Violation] = []
         # Specimens whose damage a block checksum must catch.
         self.with_bad_data: set[str] = set()
+        # Specimens that have lost a directory with the inodes below it.
+        self.with_lost_tree: set[str] = set()
         # Specimens in which the damage has hit the only copy of a note, which was written while the other bricks were away.
         self.only_copies: set[str] = set()
         # A directory of the brick was renamed, and the names in it still count as hard links. Or a lost name does, until fsck.
@@ -176,6 +178,9 @@ class Checks:
                 is_note = path.endswith("/new.note" if how == "is extra" else "/old.note")
                 # Where no copy wins, the heal holds the stale copy's attributes and passes the damaged seal on.
                 is_held = self.allows_eio(owner) and owner in reported and how.startswith("differs") and "content" not in how
+                # A file that is lost with its directory may have been deleted, so it is put aside.
+                if how == "is gone" and owner in self.with_lost_tree & reported and self.allows_eio(owner):
+                    is_held = any((directory(brick) / ".brickraft/held/permanent").glob(f"{before[path]['gfid']}-*"))
                 if not (has_changed or is_note or is_held):
                     yield Violation(owner, "spread", f"{label} {how} on a good brick")
             for path, how in changed(after, victim):

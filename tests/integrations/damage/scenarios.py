@@ -224,6 +224,7 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
         damaged.add(SHARED)
     checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=(is_sealed := scenario.level >= SEALED_LEVEL), is_sealed=is_sealed)
     checks.with_bad_data = {owner for case, owner in owners.items() if case.part in ("data", "size")}
+    checks.with_lost_tree = {owner for case, owner in owners.items() if case.part == "tree"}
     checks.has_stray_links = any(case.feature == SHARED and case[2:] == ("entry", "flip") for case in cases)
     checks.may_lose_group = scenario.voters == 1 and any(case[:2] in IDENTITY for case in cases)
     with run.moment():

@@ -79,7 +79,7 @@ pub(super) async fn restore(cx: &Cx) -> Result<(), Errno> {
 /// Whether an object is to come back where no seal says whether it was deleted. A deletion is a change. But the journals reach back before
 /// the target left, so a file that only they show as written comes back too. It is then unreadable, and so is reported.
 pub(super) fn counts_as_lost(cx: &Cx, gfid: Gfid) -> bool {
-    cx.is_unchanged(gfid) || (cx.absence.changed.is_none() && has_missed_write(cx, gfid))
+    cx.is_unchanged(gfid) || (cx.absence.changed.is_none() && has_journaled_write(cx, gfid))
 }
 
 /// Decides about the target's `names` in a directory that the source has lost with its seal. The index may know nothing of them either,
@@ -176,9 +176,13 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     Ok(same_place)
 }
 
-/// Whether the journals show that a file may have been written after the target had left.
+fn has_journaled_write(cx: &Cx, gfid: Gfid) -> bool {
+    cx.plan.items.get(&gfid).is_some_and(|item| !item.data.is_empty())
+}
+
+/// Whether a file may have been written after the target had left. After a power cut the journals know only its bucket.
 pub(super) fn has_missed_write(cx: &Cx, gfid: Gfid) -> bool {
-    !cx.is_unchanged(gfid) && cx.plan.items.get(&gfid).is_some_and(|item| !item.data.is_empty())
+    !cx.is_unchanged(gfid) && (has_journaled_write(cx, gfid) || cx.planned(gfid))
 }
 
 /// The source lacks a file that still has a name on the target. Either the next round removes that, or the source has lost the file.

@@ -148,3 +148,14 @@ fn an_end_that_an_interrupted_heal_has_not_filled_does_not_verify() {
         }
     }
 }
+
+#[test]
+fn a_lost_file_comes_back_unreadable_if_only_its_bucket_is_known_to_have_changed() {
+    let (mut stores, _temp) = intact_bricks();
+    for name in ["it/file", "it/link", &format!(".brickraft/index/02/02/{FILE}")] {
+        fs::remove_file(stores[0].path().join(name)).expect("unlink");
+    }
+    let (plan, absence) = (HealPlan::buckets([OBJECT.bucket(), FILE.bucket()]), Absence { is_journaled: true, ..Absence::default() });
+    assert!(run(&mut Healer::of_return(plan, Default::default(), RETURNING, absence), stores.each_mut(), usize::MAX));
+    assert!(observe(&mut stores, FILE).iter().all(|copy| copy.info.is_some() && copy.evidence.is_unreadable()));
+}
