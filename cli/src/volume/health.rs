@@ -103,7 +103,8 @@ fn follow(c: &Context_, report: HealReport) -> Result<()> {
     Ok(())
 }
 
-fn blocked_by_disk(r: &HealReport) -> Option<String> {
+/// Says which brick cannot be healed because of a disk's errors.
+pub(super) fn blocked_by_disk(r: &HealReport) -> Option<String> {
     let heal = r.groups.iter().flat_map(|g| &g.heals).find(|heal| heal.state.contains("(Input/output error)"))?;
     Some(format!(
         "{} stays out of sync: {}. Run fsck on the disk that has the errors, or replace it",

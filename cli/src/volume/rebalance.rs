@@ -1,5 +1,6 @@
 //! `volume rebalance`, and how far a `remove-brick` is.
 
+use super::health::blocked_by_disk;
 use super::simple;
 use super::wait::{StuckBricks, until_over};
 use crate::Context_;
@@ -63,7 +64,8 @@ pub(super) fn status(c: &Context_, name: &str, wait: bool) -> Result<()> {
             let state = (r.buckets, r.why.is_some());
             progress.update(|last| if last.0 == state { last } else { (state, Instant::now()) });
             // A mover that cannot start gives no reason.
-            let find = || r.why.clone().filter(|why| why == UNREADABLE_FILE).or_else(|| stuck.find(c, name));
+            let unhealed = || blocked_by_disk(&c.ask(&Ask::VolumeHealInfo { name: name.to_owned() }).ok()?);
+            let find = || r.why.clone().filter(|why| why == UNREADABLE_FILE).or_else(|| stuck.find(c, name)).or_else(unhealed);
             (progress.get().1.elapsed() > BLOCKED_MAX).then(find).flatten().map(|why| obstacle.set(why)).is_some()
         };
         let unfinished = |report: &RebalanceReport| unfinished(&report.rebalance).filter(|_| !is_blocked(&report.rebalance));

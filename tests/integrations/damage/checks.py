@@ -42,6 +42,10 @@ def read_copy(brick: str) -> Copy:
     return {path: entry.replicated() for path, entry in objects(walk(directory(brick))).items()}
 
 
+def held_for_good(brick: str) -> set[str]:
+    return {path.name.split("-")[0] for path in (directory(brick) / ".brickraft/held/permanent").glob("*")}
+
+
 def changed(before: Copy, after: Copy) -> Iterator[tuple[str, str]]:
     for path in sorted(before.keys() | after.keys()):
         if path not in before or path not in after:
@@ -117,6 +121,10 @@ class Checks:
 
     def job(self, command: str, *words: str) -> Iterator[Violation]:
         done = self.bed.attempt("volume", command, VOLUME, *words, "--wait")
+        if self.is_decidable and "was not scrubbed" in done.stderr:
+            # A primary that meets damage may step down until it is healed.
+            self.bed.settle()
+            done = self.bed.attempt("volume", command, VOLUME, *words, "--wait")
         if done.returncode and self.bed.status()["verdict"]["state"] == "well" and not self.bed.alarms():
             yield Violation(SHARED, "stuck", f"{command} fails while status is WELL: {done.stderr}")
 
@@ -167,7 +175,10 @@ class Checks:
             return frozenset([SHARED, *self.damaged])
         if "more, which are named" in text and not self.is_decidable:
             return frozenset(self.damaged | ({SHARED} if not self.good else set()))
-        return frozenset(owner for gfid, (owner, _) in self.model.labels.known.items() if owner != SHARED and (gfid in text or owner in text))
+        named = {owner for gfid, (owner, _) in self.model.labels.known.items() if owner != SHARED and (gfid in text or owner in text)}
+        # It names one held object, and the command that lists the others.
+        held = {self.model.labels.of(gfid)[0] for brick in self.good for gfid in held_for_good(brick)} if "brick held" in text else set()
+        return frozenset(named | held & self.with_lost_tree)
 
     def compare_copies(self, has_changed: bool, reported: frozenset[str]) -> Iterator[Violation]:
         victim = read_copy(self.bed.victim)
@@ -180,7 +191,7 @@ class Checks:
                 is_held = self.allows_eio(owner) and owner in reported and how.startswith("differs") and "content" not in how
                 # A file that is lost with its directory may have been deleted, so it is put aside.
                 if how == "is gone" and owner in self.with_lost_tree & reported and self.allows_eio(owner):
-                    is_held = any((directory(brick) / ".brickraft/held/permanent").glob(f"{before[path]['gfid']}-*"))
+                    is_held = before[path]["gfid"] in held_for_good(brick)
                 if not (has_changed or is_note or is_held):
                     yield Violation(owner, "spread", f"{label} {how} on a good brick")
             for path, how in changed(after, victim):

@@ -60,6 +60,8 @@ REPLAYS = {
     ("survivor", "stopped", "list", 2, 5): ["large it size flip", "striped it data truncate"],
     ("survivor", "mid-heal", "scrub", 2, 5): ["directory far/top.ID entry remove", "striped far/ID.it inode remove"],
     ("survivor", "stopped", "heal", 2, 5): ["directory it inode zero", "* tree remove"],
+    ("survivor", "stopped", "rebalance", 2, 5): ["brick far/snapshots/1 inode unreadable"],
+    ("survivor", "power-cut", "list", 2, 5): ["[!b]* * tree remove"],
     ("survivor", "dirty", "heal", 2, 5): ["[!b]* * tree remove"],
     ("returning", "power-cut", "heal", 2, 5): ["small it inode unreadable", "brick .brickraft inode unreadable"],
     ("returning", "power-cut", "read", 3, 5): ["brick root trusted.brickraft.gfid zero"],
