@@ -53,6 +53,7 @@ REPLAYS = {
     ("primary", "stopped", "read", 2, 5): ["brick far names zero", "brick sums/XX inode unreadable"],
     ("primary", "power-cut", "read", 2, 5): ["brick far entry flip", "brick far/snapshots trusted.brickraft.gfid remove"],
     ("secondary", "clean", "change", 2, 5): ["directory it*"],
+    ("secondary", "takeover", "list", 2, 5): ["snapshot far/ID.ID entry flip"],
     ("secondary", "takeover", "scrub", 2, 5): ["brick index entry remove", "brick far entry remove"],
     ("survivor", "dirty", "read", 2, 5): ["brick index entry remove", "brick index names zero"],
     ("survivor", "mid-heal", "read", 2, 5): ["brick index entry *", "brick .brickraft entry remove"],

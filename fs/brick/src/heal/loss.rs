@@ -124,9 +124,12 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     if !is_lost(cx, dir, found).await? {
         return Ok(false);
     }
+    let mut wrong_place = None;
     let attrs = if found.is_dir {
         let Some(there) = cx.stat(cx.target, gfid).await? else { return Ok(false) };
-        if cx.stat(cx.source, gfid).await?.is_none() {
+        if let Some(here) = cx.stat(cx.source, gfid).await? {
+            wrong_place = here.place;
+        } else {
             rewrite::begin(cx, cx.source, gfid).await?;
             cx.state().unfinished_dirs.insert(gfid);
         }
@@ -165,6 +168,10 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     lock(&cx.restored).insert(gfid);
     cx.touch(parent);
     *cx.state().corrected.entry(parent).or_default() ^= if parent == dir { name_hash(&found.name, gfid) } else { 0 };
+    if let Some(Place::At { parent, name }) = wrong_place {
+        // The name that damage gave it is gone too.
+        *cx.state().corrected.entry(parent).or_default() ^= name_hash(&name, gfid);
+    }
     cx.state().missed_by_seal.remove(&(dir, found.clone()));
     if found.is_dir {
         names_below(cx, gfid).await?;

@@ -159,3 +159,12 @@ fn a_lost_file_comes_back_unreadable_if_only_its_bucket_is_known_to_have_changed
     assert!(run(&mut Healer::of_return(plan, Default::default(), RETURNING, absence), stores.each_mut(), usize::MAX));
     assert!(observe(&mut stores, FILE).iter().all(|copy| copy.info.is_some() && copy.evidence.is_unreadable()));
 }
+
+#[test]
+fn a_directory_verifies_again_once_a_damaged_name_in_it_is_corrected() {
+    let (mut stores, _temp) = intact_bricks();
+    fs::rename(stores[0].path().join("it"), stores[0].path().join("iu")).expect("rename");
+    assert!(heal(&mut stores, without_changes(false), usize::MAX));
+    assert!(stores.iter().all(|store| store.path().join("it/file").exists() && !store.path().join("iu").exists()));
+    assert!(observe(&mut stores, Gfid::ROOT).iter().all(|copy| !copy.is_damaged()));
+}
