@@ -121,7 +121,8 @@ impl Copies {
         }
         let has_wrong_size = reports.iter().any(|report| report.wrong_size.is_some());
         if !has_wrong_size && reports[0].size != reports[1].size {
-            return Err(Errno::ESTALE);
+            // A crash has left one size in doubt. After an error, that copy would be accepted as if it were the only one.
+            return Ok(Reconciled { next: u64::MAX, has_conflict: true, ..state });
         }
         state.is_lost |= has_wrong_size;
         let mut repairs = [Vec::new(), Vec::new()];

@@ -18,7 +18,7 @@ use super::wire::{self, Part};
 use super::{rewrite, seals};
 use crate::store::seals::{Retention, Seal, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, NAME_BYTES_MAX};
-use brickraft_vocabulary::snapshot::layout::is_hidden;
+use brickraft_vocabulary::snapshot::layout::{is_hidden, is_marker};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -76,17 +76,11 @@ pub(super) async fn restore(cx: &Cx) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Whether an object is to come back where no seal says whether it was deleted. A deletion is a change. But the journals reach back before
-/// the target left, so a file that only they show as written comes back too. It is then unreadable, and so is reported.
-pub(super) fn counts_as_lost(cx: &Cx, gfid: Gfid) -> bool {
-    cx.is_unchanged(gfid) || (cx.absence.changed.is_none() && has_journaled_write(cx, gfid))
-}
-
 /// Decides about the target's `names` in a directory that the source has lost with its seal. The index may know nothing of them either,
 /// since one block has the inodes of a directory and of its first files. Those that may have been deleted are held.
 pub(super) async fn review_restored(cx: &Cx, dir: Gfid, names: &[&NameEntry]) -> Result<(), Errno> {
     for &entry in names {
-        if counts_as_lost(cx, entry.gfid) && cx.stat(cx.source, entry.gfid).await?.is_none() {
+        if cx.is_unchanged(entry.gfid) && cx.stat(cx.source, entry.gfid).await?.is_none() {
             cx.state().missed_by_seal.insert((dir, entry.clone()));
         }
     }
@@ -94,8 +88,9 @@ pub(super) async fn review_restored(cx: &Cx, dir: Gfid, names: &[&NameEntry]) ->
 }
 
 /// A snapshot takes a missing version for an unchanged object. So its directories stay damaged unless the target had all their names.
+/// Markers are restored from the store.
 async fn finish_restored(cx: &Cx, dir: Gfid) -> Result<(), Errno> {
-    if is_hidden(dir) && !cx.is_unchanged(dir) {
+    if is_hidden(dir) && !is_marker(dir) && !cx.is_unchanged(dir) {
         let found = seals::inspect_fully(cx, cx.source, dir, true).await?;
         seals::replace(cx, cx.source, dir, &found, Seal { names: found.names.map(|sum| !sum), ..found.recorded() }).await?;
         cx.state().unbalanced.insert(dir);
@@ -183,13 +178,9 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     Ok(same_place)
 }
 
-fn has_journaled_write(cx: &Cx, gfid: Gfid) -> bool {
-    cx.plan.items.get(&gfid).is_some_and(|item| !item.data.is_empty())
-}
-
 /// Whether a file may have been written after the target had left. After a power cut the journals know only its bucket.
 pub(super) fn has_missed_write(cx: &Cx, gfid: Gfid) -> bool {
-    !cx.is_unchanged(gfid) && (has_journaled_write(cx, gfid) || cx.planned(gfid))
+    !cx.is_unchanged(gfid) && (cx.planned(gfid) || cx.plan.items.get(&gfid).is_some_and(|item| !item.data.is_empty()))
 }
 
 /// The source lacks a file that still has a name on the target. Either the next round removes that, or the source has lost the file.

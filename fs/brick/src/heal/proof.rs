@@ -3,7 +3,7 @@
 use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, STRANGER};
 use super::cx::{Cx, lock};
 use super::judge::{Candidate, Integrity, Permit, Standing, judge};
-use super::loss::{counts_as_lost, review_restored};
+use super::loss::review_restored;
 use super::rewrite;
 use super::seals::{self, inspect, inspect_fully, integrity};
 use super::wire::Side;
@@ -275,13 +275,9 @@ async fn explain_imbalance(cx: &Cx, dir: Gfid, found: &Evidence, missing: &[&Nam
     let sum = found.imbalance().unwrap_or_default() ^ cx.state().corrected.get(&dir).copied().unwrap_or_default();
     let Some(wrong) = subset_with_sum(&hashes[..missing.len()], sum).or_else(|| subset_with_sum(&hashes, sum)) else {
         cx.state().has_unexplained_names = true;
+        // A deletion is a change of its object. And a name of a file that has others would go without a trace.
         for &entry in missing.iter().filter(|entry| added.iter().all(|new| new.gfid != entry.gfid)) {
-            // A name of a file that has others would go without a trace.
-            let is_lost = match cx.stat(cx.source, entry.gfid).await? {
-                Some(_) => !entry.is_dir || cx.is_unchanged(entry.gfid),
-                None => counts_as_lost(cx, entry.gfid),
-            };
-            if is_lost {
+            if cx.is_unchanged(entry.gfid) || (!entry.is_dir && cx.stat(cx.source, entry.gfid).await?.is_some()) {
                 cx.state().missed_by_seal.insert((dir, entry.clone()));
             }
         }
