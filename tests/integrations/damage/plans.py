@@ -68,7 +68,6 @@ REPLAYS = {
     ("returning", "power-cut", "read", 3, 5): ["brick root trusted.brickraft.gfid zero"],
     ("survivor", "dirty", "scrub", 3, 5): ["directory it inode revert"],
     ("primary", "power-cut", "heal", 3, 4): ["brick far/snapshots trusted.brickraft.gfid truncate"],
-    ("primary", "power-cut", "rebalance", 2, 4): ["snapshot far/ID.ID/retired/deleted data truncate"],
     ("primary", "stopped", "read", 2, 4): ["pointer it text flip"],
     ("primary", "stopped", "scrub", 2, 4): ["striped it inode swap"],
     ("primary", "stopped", "read", 3, 4): ["pointer it text flip"],

@@ -4,7 +4,7 @@ use super::calls::{BlockCall, Fix, Patch};
 use super::layout::{REGION_BLOCKS, blocks_of_region};
 use super::*;
 use crate::heal::blocks::{Reconciled, Reconciler};
-use crate::heal::{Direction, HealCall, HealPlan, HealStore, Healer, Side, Step, Work};
+use crate::heal::{Direction, HealCall, HealPlan, HealResult, HealStore, Healer, Side, Step, Work};
 use crate::store::{BrickMeta, DirStore, SimStore};
 use brickraft_vocabulary::checksum::{NO_SUM, SUM_OF_ZEROS, matches};
 use brickraft_vocabulary::fop::{Bucket, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, TimeSpec};
@@ -107,6 +107,10 @@ impl Brick<SimStore> {
         self.checksums.enable(&mut self.store);
     }
 
+    fn execute(&mut self, call: &HealCall) -> HealResult {
+        HealExecutor { checksums: &mut self.checksums, store: &mut self.store }.execute(call)
+    }
+
     fn states(&mut self) -> Vec<BlockState> {
         self.differences().into_iter().map(|(_, block)| block.state).collect()
     }
@@ -149,14 +153,27 @@ fn a_heal_does_not_rewrite_the_copy_that_it_has_repaired_its_source_from() {
     target.write(0, vec![1; 9000]);
     source.store.damage_flip(source.gfid, 5000, 0).unwrap();
     let mut healer = Healer::new(Direction::Push, HealPlan::objects([source.gfid]));
-    let execute = |Brick { store, checksums, .. }: &mut Brick<SimStore>, call: &HealCall| HealExecutor { checksums, store }.execute(call);
-    while healer.step(Time(1), &mut |call| execute(&mut source, call)) != Step::Finished {
+    while healer.step(Time(1), &mut |call| source.execute(call)) != Step::Finished {
         while let Some((id, call)) = healer.poll_call() {
             assert!(!matches!(call, HealCall::Write { .. }));
-            healer.on_return(id, execute(&mut target, &call));
+            healer.on_return(id, target.execute(&call));
         }
     }
     assert_eq!((healer.finished(), source.states()), (Some(Ok(())), vec![]));
+}
+
+#[test]
+fn copies_of_different_sizes_are_a_conflict_and_not_a_failure_to_compare() {
+    let [mut ours, mut theirs] = [simulated(), simulated()];
+    ours.write(0, vec![1; 50]);
+    theirs.write(0, vec![1; 100]);
+    let mut work = Reconciler::new(ours.gfid, Side::Remote, Reconciled::new(0..1));
+    while work.step(Time(1), &mut |call| ours.execute(call)) != Step::Finished {
+        while let Some((id, call)) = work.poll_call() {
+            work.on_return(id, theirs.execute(&call));
+        }
+    }
+    assert!(work.outcome().is_some_and(|state| state.is_done() && state.has_conflict));
 }
 
 #[test]
