@@ -163,9 +163,12 @@ fn a_heal_does_not_rewrite_the_copy_that_it_has_repaired_its_source_from() {
 }
 
 #[test]
-fn copies_of_different_sizes_are_a_conflict_and_not_a_failure_to_compare() {
+fn a_doubtful_copy_that_is_shorter_than_the_other_counts_as_compared_and_stays_in_doubt() {
     let [mut ours, mut theirs] = [simulated(), simulated()];
-    ours.write(0, vec![1; 50]);
+    ours.write(0, vec![1; 100]);
+    ours.run(DataOp::SyncAll);
+    ours.power_cut(&mut SmallRng::seed_from_u64(1));
+    ours.store.heal_truncate(ours.gfid, 50).unwrap();
     theirs.write(0, vec![1; 100]);
     let mut work = Reconciler::new(ours.gfid, Side::Remote, Reconciled::new(0..1));
     while work.step(Time(1), &mut |call| ours.execute(call)) != Step::Finished {
@@ -173,7 +176,8 @@ fn copies_of_different_sizes_are_a_conflict_and_not_a_failure_to_compare() {
             work.on_return(id, theirs.execute(&call));
         }
     }
-    assert!(work.outcome().is_some_and(|state| state.is_done() && state.has_conflict));
+    assert!(work.outcome().is_some_and(|state| state.is_done() && !state.has_conflict));
+    assert_eq!(ours.states(), [BlockState::Doubtful]);
 }
 
 #[test]

@@ -121,8 +121,10 @@ impl Copies {
         }
         let has_wrong_size = reports.iter().any(|report| report.wrong_size.is_some());
         if !has_wrong_size && reports[0].size != reports[1].size {
-            // A crash has left one size in doubt. After an error, that copy would be accepted as if it were the only one.
-            return Ok(Reconciled { next: u64::MAX, has_conflict: true, ..state });
+            // Usually a change is still in flight. After an error, this copy's doubtful blocks are accepted as if it were the only one,
+            // which must not happen if it may have lost its end.
+            let may_be_cut = reports[0].size < reports[1].size && reports[0].blocks.iter().any(|it| it.state == BlockState::Doubtful);
+            return if may_be_cut { Ok(Reconciled { next: u64::MAX, ..state }) } else { Err(Errno::ESTALE) };
         }
         state.is_lost |= has_wrong_size;
         let mut repairs = [Vec::new(), Vec::new()];
