@@ -190,7 +190,7 @@ class Checks:
                 # Where no copy wins, the heal holds the stale copy's attributes and passes the damaged seal on.
                 is_held = self.allows_eio(owner) and owner in reported and how.startswith("differs") and "content" not in how
                 # A file that is lost with its directory may have been deleted, so it is put aside.
-                if path in before and {owner, SHARED} & self.with_lost_tree & reported and self.allows_eio(owner):
+                if how == "is gone" and {owner, SHARED} & self.with_lost_tree & reported and self.allows_eio(owner):
                     is_held |= any(before[path]["gfid"] in held_for_good(it) for it in self.good)
                 if not (has_changed or is_note or is_held):
                     yield Violation(owner, "spread", f"{label} {how} on a good brick")
