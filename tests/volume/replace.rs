@@ -60,6 +60,10 @@ fn a_volume_outlives_all_servers_that_it_was_made_on() {
             *name = format!("h{}:{}", heir + 1, lab.hosts[lost].brick("brick"));
         }
         whole(asked, &[&names[0], &names[1]]);
+        if lost == 0 {
+            // An unused mount asks for the list of servers every 5 s. A fast machine replaces all three in less time.
+            std::thread::sleep(std::time::Duration::from_secs(6));
+        }
     }
     writer.goes_on(20);
     let written = writer.finish();
