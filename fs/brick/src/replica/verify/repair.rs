@@ -102,6 +102,11 @@ impl Repairs {
         self.running.is_some()
     }
 
+    /// Whether the running repair has begun to change this brick. That of a directory creates all that is missing below it.
+    pub fn is_pulling(&self) -> bool {
+        matches!(&self.running, Some(Repair { stage: Stage::Arbitrating(arbitration), .. }) if arbitration.has_pulled)
+    }
+
     pub fn jobs_left(&self) -> bool {
         self.is_running() || !self.queue.is_empty()
     }

@@ -164,7 +164,8 @@ impl Primary {
         moved |= self.blocks.advance(cx, local, &mut self.pipeline, are_equal);
         self.blocks.take_finished().into_iter().for_each(|request| self.resume(cx, Resume::Confirmed(request)));
         let is_drained = self.is_drained(cx);
-        moved |= self.joins.advance(cx, local, &mut self.pipeline, &mut self.scrubs, is_drained);
+        // A heal would copy half-made objects, and no later round would know of them.
+        moved |= !self.repairs.is_pulling() && self.joins.advance(cx, local, &mut self.pipeline, &mut self.scrubs, is_drained);
         while !self.joins.is_running()
             && self.repairs.has_room()
             && let Some(gfid) = self.pipeline.heals.rewritten.pop_first()
