@@ -53,6 +53,15 @@ fn a_holder_that_was_paused_past_its_lease_writes_no_more() {
 
 #[test]
 fn a_lost_lock_fences_its_user_until_close() {
+    with_a_mount_to_stop("lost_lock.py");
+}
+
+#[test]
+fn stores_under_a_lost_lock_reach_no_later_holder() {
+    with_a_mount_to_stop("lost_mapping.py");
+}
+
+fn with_a_mount_to_stop(script: &str) {
     let dev = Dev::start();
     let second = dev.dir.path().join("second");
     fs::create_dir(&second).expect("mkdir");
@@ -62,6 +71,6 @@ fn a_lost_lock_fences_its_user_until_close() {
     mount.arg(&second);
     let client = Daemon::spawn(mount, &dev.dir.path().join("mount.log"));
     wait_for("the mount", Duration::from_secs(20), || second.join("lock").exists().then_some(()));
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuse/lost_lock.py");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuse").join(script);
     run(command(["python3"]).arg(script).arg(&second).arg(client.pid().to_string()).arg(dev.mnt()).arg(dev.daemon.pid().to_string()));
 }

@@ -549,7 +549,7 @@ impl FileSystem for Edge {
     fn set_lock(&self, asker: Asker, request: LockRequest) -> Res<()> {
         let (caller, (ino, fh), FileLock { start, end, kind, .. }) = (&asker.caller(), request.file, request.lock);
         if kind != F_WRLCK {
-            self.cache.content.unlocking(caller, ino, start..end.saturating_add(1))?;
+            self.cache.content.unlocking(caller, ino, start..end.saturating_add(1), self.locks.check_kept(fh.0).is_err())?;
         }
         let (tell, told) = std::sync::mpsc::channel();
         self.locks.set(caller, self.wanted(asker, request)?, false, move |outcome| tell.send(outcome).unwrap_or_default());
@@ -561,8 +561,9 @@ impl FileSystem for Edge {
         let ((ino, fh), FileLock { start, end, kind, .. }) = (request.file, request.lock);
         let (cache, locks, opener) = (Arc::clone(&self.cache), Arc::clone(&self.locks), self.opener(asker, fh));
         let (wanted, same_cache) = (self.wanted(asker, request), Arc::clone(&cache));
+        let (range, is_lost) = (start..end.saturating_add(1), locks.check_kept(fh.0).is_err());
         let write_back =
-            move || if kind == F_WRLCK { Ok(()) } else { same_cache.content.unlocking(&asker.caller(), ino, start..end.saturating_add(1)) };
+            move || if kind == F_WRLCK { Ok(()) } else { same_cache.content.unlocking(&asker.caller(), ino, range.clone(), is_lost) };
         let answer = move |outcome: Res<()>| match outcome {
             Ok(()) if kind != F_UNLCK => waiters::run(move || cache.content.locked(&opener, ino, kind == F_WRLCK), reply),
             _ => reply(outcome),

@@ -285,8 +285,12 @@ impl Refresher {
     }
 
     /// A range is about to be unlocked or downgraded. See `mappings`. Fails only with [`ELSEWHERE`].
-    pub(crate) fn unlocking(&self, caller: &Caller, ino: INodeNo, range: Range<u64>) -> Res<()> {
+    pub(crate) fn unlocking(&self, caller: &Caller, ino: INodeNo, range: Range<u64>, is_lost: bool) -> Res<()> {
         let Some(file) = self.files.get(ino).filter(|file| file.state().mappings.may_be_dirty_under_lock()) else { return Ok(()) };
+        if is_lost {
+            // The writeback fails now, which discards the stores. After the unlock it would succeed.
+            return self.drop_now(caller, &file, WHOLE);
+        }
         let coverage = self.lease(ino).map(|lease| lease.coverage);
         if coverage != Some(Coverage::Group) && file.state().mappings.should_search(&range) {
             let _permit = self.waiters.admit(caller)?;

@@ -5,6 +5,8 @@
 //! reservation has expired by then, the locks are lost, as after a failover that the mount missed.
 //!
 //! Each group's client has a hold of its own. So callers get a number for each locked file instead, which stays the same when it moves.
+//!
+//! A lost lock still bars this mount's other owners until it is released. Its owner may go on storing into mapped pages, which they share.
 
 mod resume;
 
@@ -25,7 +27,10 @@ use brickraft_vocabulary::volume::{Locked, Through};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// The poll interval for the release of a lost lock.
+const LOST_POLL: Duration = Duration::from_millis(25);
 
 /// A file that this mount has locked lately.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +52,8 @@ struct State {
     by_number: BTreeMap<u64, Gfid>,
     /// Each lock has its file's number as its hold.
     table: LockTable,
+    /// Lost locks that their owners have not released. Their hold is 0.
+    lost: LockTable,
     last_number: u64,
     journal: Journal,
 }
@@ -69,11 +76,18 @@ impl State {
         let Some(file) = self.files.get_mut(&gfid) else { return };
         for held in self.table.on(gfid).to_vec() {
             self.table.give_up(gfid, &held);
+            // A full table has thousands of lost locks that nobody releases.
+            let _ = self.lost.take(gfid, Held { hold: 0, ..held });
         }
         self.by_number.remove(&file.number);
         self.last_number += 1;
         self.by_number.insert(self.last_number, gfid);
         (file.number, file.hold) = (self.last_number, 0);
+    }
+
+    /// Another owner's lost lock that conflicts with `lock`.
+    fn lost_conflict(&self, gfid: Gfid, lock: Lock) -> Option<Lock> {
+        self.lost.bars(gfid, &Held { hold: 0, lock }).next().map(|held| held.lock)
     }
 
     /// Records a group's answer, and returns the caller's.
@@ -86,7 +100,10 @@ impl State {
         }
         let held = Held { hold: self.file(gfid, group).number, lock };
         match (how, answer) {
-            (LockHow::GiveUp, _) => self.table.give_up(gfid, &held),
+            (LockHow::GiveUp, _) => {
+                self.table.give_up(gfid, &held);
+                self.lost.give_up(gfid, &Held { hold: 0, lock });
+            }
             (_, Locked::In(_)) => self.table.take(gfid, held)?,
             _ => {}
         }
@@ -117,6 +134,24 @@ impl<V: Translator> Locks<V> {
     }
 
     pub(super) fn lock_at_home(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+        let lost_conflict = || self.state().lost_conflict(gfid, lock).filter(|_| how != LockHow::GiveUp);
+        if lost_conflict().is_none() {
+            // This request may be the one that reveals the loss. Its owner has then lost all its earlier locks too.
+            let answer = self.request(caller, gfid, lock, how)?;
+            if !matches!(answer, Locked::In(_)) || lost_conflict().is_none() {
+                return Ok(answer);
+            }
+            self.request(&caller.uninterruptible(), gfid, lock, LockHow::GiveUp)?;
+        }
+        match how {
+            LockHow::Test => return Ok(Locked::BarredBy(lost_conflict())),
+            LockHow::Wait => caller.waits().map(|()| driver::thread::sleep(LOST_POLL))?,
+            _ => {}
+        }
+        Err(Errno::EAGAIN)
+    }
+
+    fn request(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.router.at_home(caller, gfid, |number, group| {
             let mut state = self.locks_at(caller, gfid, number)?;
             state.file(gfid, number).requests += 1;
@@ -175,10 +210,10 @@ impl<V: Translator> Locks<V> {
             // Otherwise the next request for the file does it.
             drop(self.locks_at(caller, gfid, self.router.home(gfid)));
         }
-        let State { files, by_number, table, journal, .. } = &mut *self.state();
+        let State { files, by_number, table, lost, journal, .. } = &mut *self.state();
         // After its last lock a file may still have a delegation, or a reservation that this mount has not heard of.
         let is_unused = |file: &File| file.requests == 0 && !file.is_moving && driver::since(file.used) >= TABLE_DELAY_MAX;
-        files.retain(|gfid, file| !is_unused(file) || !table.on(*gfid).is_empty());
+        files.retain(|gfid, file| !is_unused(file) || !table.on(*gfid).is_empty() || !lost.on(*gfid).is_empty());
         by_number.values().filter(|gfid| !files.contains_key(gfid)).for_each(|gfid| resume::forget(journal, *gfid));
         by_number.retain(|_, gfid| files.contains_key(gfid));
     }

@@ -12,6 +12,7 @@ use std::io;
 
 /// Each file's number, group, hold and locks.
 const FILES: Table<Gfid, (u64, usize, u64, Vec<Lock>)> = Table::new("locks");
+const LOST: Table<Gfid, Vec<Lock>> = Table::new("lost-locks");
 const LAST_NUMBER: Table<(), u64> = Table::new("lock-number");
 
 pub(super) fn forget(journal: &Journal, gfid: Gfid) {
@@ -23,6 +24,8 @@ impl State {
         let locks = || self.table.on(gfid).iter().map(|held| held.lock).collect();
         self.journal.set(LAST_NUMBER, (), || Some(self.last_number));
         self.journal.set(FILES, gfid, || self.files.get(&gfid).map(|file| (file.number, file.group, file.hold, locks())));
+        self.journal
+            .set(LOST, gfid, || Some(self.lost.on(gfid).iter().map(|held| held.lock).collect::<Vec<_>>()).filter(|lost| !lost.is_empty()));
     }
 
     /// Before a request: saves an unlock or a downgrade as done, and the file as one that may have a delegation.
@@ -56,6 +59,9 @@ impl<V: Translator> Locks<V> {
             state.by_number.insert(number, gfid);
             let taken = locks.iter().try_for_each(|&lock| state.table.take(gfid, Held { hold: number, lock }));
             taken.and_then(|()| inherit(self.router.group(group)?, gfid, hold, &locks)).map_err(io::Error::other)?;
+        }
+        for (gfid, locks) in saved.rows(LOST)? {
+            locks.into_iter().try_for_each(|lock| state.lost.take(gfid, Held { hold: 0, lock })).map_err(io::Error::other)?;
         }
         Ok(())
     }
