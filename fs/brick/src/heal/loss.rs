@@ -12,11 +12,11 @@
 use super::calls::{ExactAttr, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::{Cx, OBJECTS_MAX, lock};
 use super::judge::{Candidate, Integrity, Permit, Standing, Verdict, judge};
-use super::proof::{mark_both_unreadable, mark_unreadable};
+use super::proof::{mark_both_unreadable, mark_incomplete, mark_unreadable};
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
 use super::{rewrite, seals};
-use crate::store::seals::{Retention, Seal, name_hash};
+use crate::store::seals::{Retention, SealCall, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, NAME_BYTES_MAX};
 use brickraft_vocabulary::snapshot::layout::{is_hidden, is_marker};
 use bytes::Bytes;
@@ -70,6 +70,10 @@ pub(super) async fn restore(cx: &Cx) -> Result<(), Errno> {
         }
     }
     let dirs = std::mem::take(&mut cx.state().unfinished_dirs);
+    if !dirs.is_empty() {
+        // From here on the directories' seals would prove to another heal that the names which they lack were deleted.
+        seals::call(cx, cx.target, SealCall::SyncHeld).await?;
+    }
     for dir in dirs {
         finish_restored(cx, dir).await?;
     }
@@ -80,20 +84,22 @@ pub(super) async fn restore(cx: &Cx) -> Result<(), Errno> {
 /// since one block has the inodes of a directory and of its first files. Those that may have been deleted are held.
 pub(super) async fn review_restored(cx: &Cx, dir: Gfid, names: &[&NameEntry]) -> Result<(), Errno> {
     for &entry in names {
-        if cx.is_unchanged(entry.gfid) && cx.stat(cx.source, entry.gfid).await?.is_none() {
+        if (cx.is_unchanged(dir) || cx.is_unchanged(entry.gfid)) && cx.stat(cx.source, entry.gfid).await?.is_none() {
             cx.state().missed_by_seal.insert((dir, entry.clone()));
         }
     }
     seals::retain(cx, &names.iter().map(|entry| entry.gfid).collect::<Vec<_>>(), Err(Retention::Permanent)).await
 }
 
-/// A snapshot takes a missing version for an unchanged object. So its directories stay damaged unless the target had all their names.
-/// Markers are restored from the store.
+/// Whether the target's copy of a snapshot's directory may be incomplete. A snapshot takes a missing version for an unchanged object,
+/// so such a directory must not verify. Markers are restored from the store.
+pub(super) fn may_lack_versions(cx: &Cx, dir: Gfid) -> bool {
+    is_hidden(dir) && !is_marker(dir) && !cx.is_unchanged(dir)
+}
+
 async fn finish_restored(cx: &Cx, dir: Gfid) -> Result<(), Errno> {
-    if is_hidden(dir) && !is_marker(dir) && !cx.is_unchanged(dir) {
-        let found = seals::inspect_fully(cx, cx.source, dir, true).await?;
-        seals::replace(cx, cx.source, dir, &found, Seal { names: found.names.map(|sum| !sum), ..found.recorded() }).await?;
-        cx.state().unbalanced.insert(dir);
+    if may_lack_versions(cx, dir) {
+        mark_incomplete(cx, cx.source, dir).await?;
     }
     rewrite::finish(cx, cx.source, dir).await
 }
@@ -125,6 +131,9 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
         if let Some(here) = cx.stat(cx.source, gfid).await? {
             wrong_place = here.place;
         } else {
+            if may_lack_versions(cx, gfid) {
+                mark_incomplete(cx, cx.target, gfid).await?;
+            }
             rewrite::begin(cx, cx.source, gfid).await?;
             cx.state().unfinished_dirs.insert(gfid);
         }
@@ -146,7 +155,12 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     }
     // Users may have removed the directory that it was in, or made something else of its name.
     let parent = if cx.stat(cx.source, dir).await?.is_some() { dir } else { Gfid::ROOT };
-    let mut name = found.name.clone();
+    let (mut name, hash) = (found.name.clone(), name_hash(&found.name, gfid));
+    // The correction at the end of the heal would be lost in a crash, and the other lost names could then not be told from deleted ones.
+    let is_counted = parent == dir && wrong_place.is_none() && is_counted_by_seal(cx, dir, found);
+    if is_counted {
+        seals::call(cx, cx.source, SealCall::ExpectName { dir, hash }).await?;
+    }
     let call = |name: &Bytes| cx.ask(HealCall::Restore { parent, name: name.clone(), gfid, dir: attrs.clone() });
     match call(&name).await {
         Err(Errno::EEXIST) => {
@@ -162,7 +176,7 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     cx.counts().objects_restored += 1;
     lock(&cx.restored).insert(gfid);
     cx.touch(parent);
-    *cx.state().corrected.entry(parent).or_default() ^= if parent == dir { name_hash(&found.name, gfid) } else { 0 };
+    *cx.state().corrected.entry(parent).or_default() ^= if parent == dir && !(is_counted && name == found.name) { hash } else { 0 };
     if let Some(Place::At { parent, name }) = wrong_place {
         // The name that damage gave it is gone too.
         *cx.state().corrected.entry(parent).or_default() ^= name_hash(&name, gfid);
@@ -176,6 +190,12 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
         link(cx, parent, &name, gfid).await?;
     }
     Ok(same_place)
+}
+
+/// Whether the source's seal of `dir` is known to have a lost name. A directory that was restored has a new seal.
+fn is_counted_by_seal(cx: &Cx, dir: Gfid, name: &NameEntry) -> bool {
+    let is_restored = lock(&cx.restored).contains(&dir);
+    !is_restored && cx.state().missed_by_seal.contains(&(dir, name.clone()))
 }
 
 /// Whether a file may have been written after the target had left. After a power cut the journals know only its bucket.

@@ -159,7 +159,9 @@ pub(super) async fn verify_size(cx: &Cx, source: &mut ObjectInfo, target: &Objec
         },
         Candidate::new(Some(sizes[1]), Integrity::Unverified, Standing::Stale),
     ];
-    if let Some(verdict) = judge(&copies) {
+    if let Some(verdict) = judge(&copies)
+        && !inspect(cx, cx.target, gfid, false).await?.is_unreadable()
+    {
         let (copier, end) = (cx.reverse_copier(verdict.into()), [(sizes[0].min(sizes[1]), u64::MAX)]);
         rewrite::of_source(cx, gfid, copier.copy_content(&target.attr, sizes[0], &end)).await?;
         cx.ask(HealCall::SetAttr { gfid, attr: (&source.attr).into() }).await?;
@@ -243,14 +245,23 @@ pub(super) async fn mark_both_unreadable(cx: &Cx, gfid: Gfid) -> Result<(), Errn
 /// As [`pass_on_damage`], for a directory whose names the target has got from the source. Otherwise that copy would win the next repair.
 pub(super) async fn pass_on_imbalance(cx: &Cx, dir: Gfid) -> Result<(), Errno> {
     let source = inspect_fully(cx, cx.source, dir, true).await?;
-    let Some(imbalance) = source.imbalance().filter(|_| source.has_wrong_names()) else { return Ok(()) };
     let found = inspect_fully(cx, cx.target, dir, true).await?;
-    cx.note_damaged(dir);
-    if found.names == source.recorded().names {
-        // They were copied before the damage.
-        return Ok(());
+    source.has_wrong_names().then(|| cx.note_damaged(dir));
+    // If the source has recorded the target's names, they were copied before the damage.
+    let imbalance = source.imbalance().filter(|_| found.names != source.recorded().names).unwrap_or_default();
+    let Some(names) = found.names.map(|sum| sum ^ imbalance).filter(|names| found.recorded().names != Some(*names)) else { return Ok(()) };
+    seals::replace(cx, cx.target, dir, &found, Seal { names: Some(names), ..found.recorded() }).await.map(drop)
+}
+
+/// Breaks the sum of the names of one side's directory. [`pass_on_imbalance`] comes too late if the heal is interrupted.
+pub(super) async fn mark_incomplete(cx: &Cx, side: Side, dir: Gfid) -> Result<(), Errno> {
+    cx.state().unbalanced.insert(dir);
+    let found = inspect_fully(cx, side, dir, true).await?;
+    if found.seal.is_some() && !found.has_wrong_names() {
+        seals::replace(cx, side, dir, &found, Seal { names: found.names.map(|sum| !sum), ..found.recorded() }).await?;
+        seals::call(cx, side, SealCall::NoteWrongNames { gfid: dir }).await?;
     }
-    seals::replace(cx, cx.target, dir, &found, Seal { names: found.names.map(|sum| sum ^ imbalance), ..found.recorded() }).await.map(drop)
+    Ok(())
 }
 
 /// The indexes of the hashes whose XOR is `sum`: any of a few, or else one or all.
@@ -371,7 +382,11 @@ pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>,
         }
         None => {
             cx.require_all_current_copies()?;
-            Err(explain_imbalance(cx, dir, &found, &names, &added).await?)
+            let retention = explain_imbalance(cx, dir, &found, &names, &added).await?;
+            if retention == Retention::Permanent {
+                mark_incomplete(cx, cx.target, dir).await?;
+            }
+            Err(retention)
         }
     };
     seals::retain(cx, &names.iter().map(|entry| entry.gfid).collect::<Vec<_>>(), retention).await.map(|()| true)

@@ -4,12 +4,12 @@
 //! repeat: a damaged copy, whose seal is broken last, and a lost end of a file.
 
 use super::cx::Cx;
-use super::loss::has_missed_write;
+use super::loss::{has_missed_write, may_lack_versions};
 use super::proof::mark_unreadable;
 use super::seals::{call, inspect};
 use super::wire::Side;
 use crate::store::seals::{Evidence, SealCall};
-use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 
 /// One side's copy is about to be created or rewritten from the other side's.
 pub(super) async fn begin(cx: &Cx, side: Side, gfid: Gfid) -> Result<(), Errno> {
@@ -46,11 +46,10 @@ pub(super) async fn after_healing(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
 /// Users cannot change an unfinished copy, but the target may have left before their last change. Its copy must not win then.
 pub(super) async fn spare_target(cx: &Cx, gfid: Gfid, unfinished: &Evidence) -> Result<bool, Errno> {
     let is_new = cx.state().unfilled.contains(&gfid);
-    if is_new || cx.stat(cx.target, gfid).await?.is_none() {
-        return Ok(false);
-    }
+    let Some(copy) = cx.stat(cx.target, gfid).await?.filter(|_| !is_new) else { return Ok(false) };
+    let is_incomplete = has_missed_write(cx, gfid) || (copy.attr.kind == FileKind::Dir && may_lack_versions(cx, gfid));
     let is_older = inspect(cx, cx.target, gfid, false).await?.recorded().version < unfinished.recorded().version;
-    if cx.peers.is_target_stale && !cx.absence.is_restart && (is_older || has_missed_write(cx, gfid)) {
+    if cx.peers.is_target_stale && !cx.absence.is_restart && (is_older || is_incomplete) {
         mark_unreadable(cx, cx.target, gfid).await?;
     }
     Ok(true)

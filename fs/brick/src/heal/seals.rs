@@ -75,7 +75,11 @@ pub(super) async fn inspect_fully(cx: &Cx, side: Side, gfid: Gfid, is_dir: bool)
         return Ok(before);
     }
     let (sum, after) = (sum_of_names(cx, side, gfid).await?, inspect(cx, side, gfid, false).await?);
-    Ok(Evidence { names: (before.seal == after.seal).then_some(sum), ..after })
+    let found = Evidence { names: (before.seal == after.seal).then_some(sum), ..after };
+    if found.has_wrong_names() {
+        call(cx, side, SealCall::NoteWrongNames { gfid }).await?;
+    }
+    Ok(found)
 }
 
 /// Replaces a seal, unless its object has changed since `found` or has no room for one. Returns whether it did.

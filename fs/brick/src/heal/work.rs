@@ -3,14 +3,14 @@
 
 use super::calls::{ExactAttr, HealCall, OBJECTS_MAX, ObjectInfo};
 use super::comparison::copy_verified;
-use super::cx::{Cx, lock};
+use super::cx::{Cx, State, lock};
 use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
 use super::loss::{distrust_leftover, hold_nameless, note_nameless, restore};
 use super::proof::{
-    Proof, excuse_unreadable, has_irreparable_lost_write, hold_if_cut, hold_if_newer, hold_range, mark_both_unreadable, pass_on_damage,
-    pass_on_imbalance, remove_unknown_names, verify_size, verify_source,
+    Proof, excuse_unreadable, has_irreparable_lost_write, hold_if_cut, hold_if_newer, hold_range, mark_both_unreadable, mark_incomplete,
+    pass_on_damage, pass_on_imbalance, remove_unknown_names, verify_size, verify_source,
 };
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
@@ -453,12 +453,13 @@ async fn heal_dir(cx: &Cx, gfid: Gfid, target: Option<&ObjectInfo>, item: &HealI
     let names = cx.state().names.remove(&gfid);
     if item.names || target.is_none() {
         heal_entries(cx, gfid, item.merge && target.is_some()).await?;
-        if target.is_some() && !cx.is_repair && cx.state().touched.contains(&gfid) {
-            seals::renew_names(cx, cx.target, gfid, None).await?;
-        }
         let is_copied = cx.peers.is_target_stale && !cx.is_current_at_target(gfid) && cx.state().touched.contains(&gfid);
         if is_copied && seals::inspect_fully(cx, cx.source, gfid, true).await?.has_wrong_names() {
-            cx.state().unbalanced.insert(gfid);
+            mark_incomplete(cx, cx.target, gfid).await?;
+        }
+        let needs_seal = |state: &State| state.touched.contains(&gfid) && !state.unbalanced.contains(&gfid);
+        if target.is_some() && !cx.is_repair && needs_seal(&cx.state()) {
+            seals::renew_names(cx, cx.target, gfid, None).await?;
         }
     } else if let Some(names) = names {
         heal_names(cx, gfid, &names).await?;

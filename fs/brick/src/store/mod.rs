@@ -56,6 +56,8 @@ mod watch;
 
 pub use bucket_set::{BUCKET_COUNT, BucketSet};
 pub use dir::{ColdReads, DirStore, HeldObject, PlainBrick, far_overflow_path, gfid_of, pointer_of};
+#[cfg(test)]
+pub(crate) use dir::{crash, open};
 pub use limits::{Limits, xattr_cost};
 pub use place::{Place, file_system, has_data_disk, locate};
 pub use seals::HELD;

@@ -172,6 +172,12 @@ pub enum SealCall {
     BeginRewrite { gfid: Gfid, version: u64 },
     /// Syncs the data of an unfinished object, and clears the mark.
     FinishRewrite { gfid: Gfid },
+    /// Makes it durable that the objects which have lost their names under [`Retention::Permanent`] are held.
+    SyncHeld,
+    /// A listing has shown that a large directory contradicts its seal. No crash in a change of its names may hide that.
+    NoteWrongNames { gfid: Gfid },
+    /// The lost name with this hash is about to return. The directory's sum still has it, and so stays as it is.
+    ExpectName { dir: Gfid, hash: u64 },
 }
 
 /// The result of a [`SealCall`].

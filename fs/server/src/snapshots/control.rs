@@ -100,6 +100,7 @@ impl BrickServer {
                 }
             })?,
             (SnapshotCall::Copy(all), Ok(job)) => {
+                markers::confirm_missing(&job, &all).await?;
                 let added = markers::add(&job, &all, MarkerState::Ready).await;
                 // The cache notices only a new highest cut.
                 self.snapshots.saved.take();

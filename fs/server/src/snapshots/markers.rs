@@ -25,6 +25,12 @@ pub(super) async fn add(job: &Job, markers: &[(Cut, Marker)], state: MarkerState
     job.change(batch).await
 }
 
+/// Asks a second brick for markers that this one lacks. If only this disk has lost them, their repair ends the job.
+pub(super) async fn confirm_missing(job: &Job, markers: &[(Cut, Marker)]) -> Res {
+    let names = markers.iter().map(|(cut, _)| cut_name(*cut)).collect();
+    Job { confirms_missing: true, ..job.clone() }.missing(MARKERS, names).await.map(drop)
+}
+
 /// Advances the state of markers, and returns the cuts that have none.
 pub(super) async fn advance(job: &Job, cuts: &[Cut], state: MarkerState) -> Res<Vec<Cut>> {
     let (_lock, mut changes, mut unknown) = (job.lock(MARKERS).await, Vec::new(), Vec::new());

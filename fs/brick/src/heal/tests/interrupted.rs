@@ -17,7 +17,7 @@ use tempfile::TempDir;
 const FILE: Gfid = Gfid([2; 16]);
 
 /// Returns whether the work has ended within so many `calls`.
-fn run(work: &mut impl Work, [local, remote]: [&mut DirStore; 2], mut calls: usize) -> bool {
+pub(super) fn run(work: &mut impl Work, [local, remote]: [&mut DirStore; 2], mut calls: usize) -> bool {
     let wire = work.task().wire().clone();
     wire.allow_messages();
     let mut may_call = || calls.checked_sub(1).map(|left| calls = left).is_some();
@@ -67,7 +67,7 @@ fn bricks() -> ([DirStore; 2], [TempDir; 2]) {
     (stores, temp)
 }
 
-fn observe([first, second]: &mut [DirStore; 2], gfid: Gfid) -> [Observation; 2] {
+pub(super) fn observe([first, second]: &mut [DirStore; 2], gfid: Gfid) -> [Observation; 2] {
     let of = |stores: [&mut DirStore; 2]| {
         let mut step = CopyStep::observe(gfid, true);
         assert!(run(&mut step, stores, usize::MAX));
@@ -123,7 +123,7 @@ fn an_interrupted_repair_never_spoils_the_good_copy() {
 #[test]
 fn a_file_that_may_have_been_lost_with_its_directory_is_held_for_good() {
     let (mut stores, _temp) = bricks();
-    assert!(heal(&mut stores, Absence { changed: Some([FILE].into()), ..Absence::default() }, usize::MAX));
+    assert!(heal(&mut stores, Absence { changed: Some([OBJECT, FILE].into()), ..Absence::default() }, usize::MAX));
     let held = fs::read_dir(stores[1].path().join(".brickraft/held/permanent")).expect("held objects");
     let contents: Vec<_> = held.map(|entry| fs::read(entry.expect("an entry").path()).expect("read")).collect();
     assert_eq!(contents, [b"data"]);

@@ -1,5 +1,6 @@
 //! Heals between two models: random trees, moved directories, interruptions, changes meanwhile.
 
+mod crashes;
 mod format;
 mod interrupted;
 mod loss;

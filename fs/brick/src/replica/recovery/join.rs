@@ -201,7 +201,7 @@ impl Joins {
             join.is_tracked = missed.is_some();
             let absence =
                 Absence { is_restart, changed: missed.and_then(Missed::listed), is_journaled: true, last_seq: pipeline.last_seq() };
-            join.begin_partial(cx, &mut pipeline.heals, changes, absence);
+            join.begin_partial(cx, &mut pipeline.heals, changes, absence, mark == 0);
         } else {
             // A full disk needs the removals before the cursor first, so a failed heal starts over.
             let point = point.filter(|point| point.is_valid(cx, from) && !self.unhealed.contains_key(&from));
@@ -351,13 +351,17 @@ impl Join {
         !matches!(self.stage, Stage::Bulk | Stage::CatchUp)
     }
 
-    fn begin_partial(&mut self, cx: &mut Cx, heals: &mut Heals, mut journals: ChangeSet, absence: Absence) {
+    /// `is_new`: the brick has had no checkpoint yet.
+    fn begin_partial(&mut self, cx: &mut Cx, heals: &mut Heals, mut journals: ChangeSet, absence: Absence, is_new: bool) {
         let (mut plan, names) = journals.take_with_names();
         plan.nameless = cx.store.orphans().unwrap_or_default();
         // Each brick created these directories itself, so their times differ although no change is recorded.
-        plan.items.entry(Gfid::ROOT).or_default();
-        if cx.format_level >= FormatLevel::V4 {
-            plan.items.entry(Gfid::FAR).or_default();
+        // Without seals, copying them again later could only spread damage.
+        if is_new || cx.format_level >= FormatLevel::V5 {
+            plan.items.entry(Gfid::ROOT).or_default();
+            if cx.format_level >= FormatLevel::V4 {
+                plan.items.entry(Gfid::FAR).or_default();
+            }
         }
         let (brick, mark, buckets, objects) = (self.brick, cx.meta.synced_epoch, plan.buckets.len(), plan.items.len());
         tracing::info!(brick, partial = true, mark, buckets, objects, "heal started");

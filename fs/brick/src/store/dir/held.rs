@@ -1,5 +1,6 @@
 //! `.brickraft/held`: the objects that a repair has removed or replaced without proof that a user wanted that (FORMAT.md, "Held objects").
 
+use super::namespace::index::{leaf_path, parse_name};
 use super::sys::{self, At, Res};
 use crate::heal::CALL_BYTES_MAX;
 use crate::store::check;
@@ -19,6 +20,8 @@ use std::sync::Arc;
 
 const TEMPORARY: &str = "held/temporary";
 pub(super) const PERMANENT: &str = "held/permanent";
+/// A symbolic link with the last path of each object that is to be held permanently.
+const PENDING: &str = "held/pending";
 const XATTR_PATH: &[u8] = b"trusted.brickraft.path";
 const XATTR_HELD_DEFAULT: &[u8] = b"trusted.posix_acl_default";
 /// The limits of the temporary objects: their age, their number, and their share of the disk.
@@ -54,6 +57,10 @@ pub struct HeldObject {
 fn paths_in(private: &File, dir: &'static str) -> Res<impl Iterator<Item = Res<Vec<u8>>> + use<>> {
     let entries = if_any(sys::open_dir(private, dir.as_bytes()))?.into_iter().flat_map(|dir| sys::entries(dir, 0, 0));
     Ok(entries.map(move |entry| Ok([dir.as_bytes(), b"/", &entry?.name].concat())))
+}
+
+fn pending_path(gfid: Gfid) -> Vec<u8> {
+    format!("{PENDING}/{gfid}").into_bytes()
 }
 
 fn former_path(at: At<'_>) -> String {
@@ -95,7 +102,12 @@ pub struct Held {
 
 impl Held {
     pub fn new(private: Arc<File>) -> Self {
-        let (announced, unlinked) = (Lru::new(PENDING_MAX), Lru::new(PENDING_MAX));
+        let (announced, mut unlinked) = (Lru::new(PENDING_MAX), Lru::new(PENDING_MAX));
+        for link in paths_in(&private, PENDING).into_iter().flatten().flatten() {
+            if let (Some(gfid), Ok(path)) = (parse_name(&link[PENDING.len() + 1..]), sys::readlink(&private, &link)) {
+                unlinked.put(gfid, (path, Retention::Permanent));
+            }
+        }
         Self { private, announced, unlinked, temporary: BTreeSet::new(), bytes: 0, is_loaded: false }
     }
 
@@ -111,26 +123,53 @@ impl Held {
     /// A heal has removed this name from `parent`.
     pub fn note_unlinked(&mut self, gfid: Gfid, parent: Gfid, path: Vec<u8>) {
         // One announcement covers all its names in a directory.
-        let earlier = self.unlinked.get(gfid).map(|(_, retention)| retention).filter(|retention| *retention == Retention::Permanent);
+        let earlier = self.is_pending(gfid).then_some(Retention::Permanent);
         let retention = earlier.or_else(|| self.announced.get(gfid)).or_else(|| Some(self.unlinked.get(parent)?.1)).unwrap_or_default();
         self.announced.remove(gfid);
+        // One of a file's links is the index's.
+        let has_other_names = || sys::stat_at(&self.private, &leaf_path(gfid)).is_ok_and(|stat| stat.st_nlink > 2);
+        if retention == Retention::Permanent && !has_other_names() {
+            // A full disk must not stop the heal.
+            let _ = self.make_dir(PENDING).and_then(|()| sys::symlink(&path, &self.private, &pending_path(gfid)));
+        }
         self.unlinked.put(gfid, (path, retention));
+    }
+
+    /// Makes it durable which objects are to be held permanently.
+    pub fn sync(&self) -> Res<()> {
+        for dir in [PENDING, PERMANENT] {
+            if_any(sys::open_dir(&self.private, dir.as_bytes()))?.map(|dir| dir.sync_all()).transpose()?;
+        }
+        Ok(())
+    }
+
+    fn make_dir(&self, dir: &str) -> Res<()> {
+        ["held", dir].iter().try_for_each(|dir| sys::except(Errno::EEXIST, sys::mkdir(&self.private, dir.as_bytes())).map(drop))
+    }
+
+    /// Whether an object that has lost a name is to be held permanently.
+    pub fn is_pending(&mut self, gfid: Gfid) -> bool {
+        self.unlinked.get(gfid).is_some_and(|(_, retention)| retention == Retention::Permanent)
     }
 
     /// The object has a name again, or is gone.
     pub fn forget(&mut self, gfid: Gfid) {
         self.announced.remove(gfid);
+        if self.is_pending(gfid) {
+            let _ = sys::unlink(&self.private, &pending_path(gfid));
+        }
         self.unlinked.remove(gfid);
     }
 
     /// Removes the entry `from` of `.brickraft`, and holds its object if there is a reason and room.
     pub fn take(&mut self, gfid: Gfid, from: &[u8]) -> Res<()> {
         let (path, retention) = self.unlinked.get(gfid).unwrap_or_default();
-        self.forget(gfid);
         match (retention != Retention::None).then(|| self.add(gfid, from, (&path, retention))) {
             Some(Err(Errno::ENOSPC | Errno::EDQUOT)) if retention == Retention::Temporary => sys::unlink(&self.private, from),
             added => added.unwrap_or_else(|| sys::unlink(&self.private, from)),
-        }
+        }?;
+        self.forget(gfid);
+        Ok(())
     }
 
     fn add(&mut self, gfid: Gfid, from: &[u8], (path, retention): (&[u8], Retention)) -> Res<()> {
@@ -139,9 +178,7 @@ impl Held {
         if dir == TEMPORARY && stat.st_blocks as u64 * 512 >= self.budget() {
             return Err(Errno::ENOSPC);
         }
-        for dir in ["held", dir] {
-            sys::except(Errno::EEXIST, sys::mkdir(&self.private, dir.as_bytes()))?;
-        }
+        self.make_dir(dir)?;
         let to = format!("{dir}/{gfid}-{}", stat.st_ino).into_bytes();
         sys::rename(&self.private, from, &self.private, &to, 0)?;
         // The object matters more than its path.

@@ -31,6 +31,8 @@ pub use cache_policy::ColdReads;
 pub use held::HeldObject;
 pub use namespace::far::far_overflow_path;
 pub use plain::{PlainBrick, gfid_of, pointer_of};
+#[cfg(test)]
+pub(crate) use {sys::crash, tests::open};
 
 use crate::heal::HealStore;
 use crate::store::above::{ABOVE, above};

@@ -34,7 +34,7 @@ pub(super) fn point() {}
 pub(super) use crash::point;
 
 #[cfg(test)]
-pub(super) mod crash {
+pub(crate) mod crash {
     use std::cell::Cell;
 
     thread_local! { static LEFT: Cell<Option<u64>> = const { Cell::new(None) }; }
@@ -43,7 +43,7 @@ pub(super) mod crash {
     pub(in super::super) struct Killed;
 
     /// Dies at the `n`-th point from now (0: the next).
-    pub(in super::super) fn arm(n: Option<u64>) {
+    pub(crate) fn arm(n: Option<u64>) {
         LEFT.set(n);
     }
 

@@ -24,7 +24,7 @@ mod restart;
 mod seals;
 
 /// Opens a brick. A process that another test starts has all descriptors for a moment, and the lock of one that was just closed with them.
-fn open(path: &Path) -> DirStore {
+pub(crate) fn open(path: &Path) -> DirStore {
     open_with(path, FAR_BYTES_MAX)
 }
 

@@ -104,16 +104,17 @@ async fn update_markers(
             None => copied.extend(snapshots.get(cut).cloned()),
         }
     }
-    if !copied.is_empty() && groups.volume.buckets.ranges.iter().any(|range| range.group == primary.group) {
-        let (volume, group, first) = (&groups.volume.name, primary.group, &copied[0].name);
-        tracing::warn!(volume, group, "the group has lost data: snapshot {first} and later ones show its files as they are now");
-    }
     let mut calls = Vec::from_iter((!deleted.is_empty()).then_some(SnapshotCall::Delete(deleted)));
     calls.extend((!published.is_empty()).then_some(SnapshotCall::Publish(published)));
     calls.extend(records::batches(&copied).map(|batch| SnapshotCall::Copy(batch.iter().map(to_marker).collect())));
     calls.extend((!calls.is_empty() || (must_sync && !wanted.is_empty())).then_some(SnapshotCall::Sync));
     for call in calls {
         groups.call(primary, call).await?;
+    }
+    // The copy fails if another brick of the group still had the markers.
+    if !copied.is_empty() && groups.volume.buckets.ranges.iter().any(|range| range.group == primary.group) {
+        let (volume, group, first) = (&groups.volume.name, primary.group, &copied[0].name);
+        tracing::warn!(volume, group, "the group has lost data: snapshot {first} and later ones show its files as they are now");
     }
     Ok(())
 }

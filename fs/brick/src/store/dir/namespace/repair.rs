@@ -197,10 +197,10 @@ pub fn remove(index: &mut Index, durability: &mut Durability, gfid: Gfid) -> Res
             durability.mark(&[gfid.bucket(), bucket_of(&place, gfid)])?;
             let (dir, name) = resolve_to_change(index, gfid, &place)?;
             index.sealer.change_names(&dir, entry_hash(&name, gfid), || sys::rmdir(&dir, &name))?;
+            index.held.forget(gfid);
         }
         durability.mark(&[gfid.bucket()])?;
         index.remove_place(gfid)?;
-        index.held.forget(gfid);
     }
     remove::forget(index, durability, gfid);
     Ok(())

@@ -4,7 +4,7 @@
 //! dirty buckets. A thread searches these and changes nothing. The brick's thread checks each suspect again and puts it away. Meanwhile it
 //! serves, and checks each object before it is used. Heals wait, because they create nameless objects themselves.
 
-use super::index::{Index, bucket_path, open_bucket, orphan_path, parse_name, swept_path};
+use super::index::{Index, bucket_path, leaf_path, open_bucket, orphan_path, parse_name, swept_path};
 use super::{listing, repair};
 use crate::heal::{ChangeSet, HealPlan};
 use crate::store::BucketSet;
@@ -12,8 +12,9 @@ use crate::store::dir::durability::Durability;
 use crate::store::dir::prefetch::Loader;
 use crate::store::dir::redo;
 use crate::store::dir::sys::{self, At, Res};
-use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, RENAME_NOREPLACE};
+use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid, RENAME_NOREPLACE};
 use bytes::Bytes;
+use rustix::fs::Stat;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -181,6 +182,11 @@ impl Search {
         // An object that cannot be read is left to the repair.
         let Some(found) = sys::except(Errno::EIO, index.indexed_leaf(gfid))? else { return Ok(()) };
         let name = match found {
+            // Its creation was interrupted. A heal would take it for a damaged copy that has lost its name.
+            Some(stat) if stat.st_nlink == 1 && is_half_created(index, gfid, &stat) => {
+                index.forget(gfid);
+                return sys::unlink(index.private(), &leaf_path(gfid));
+            }
             Some(stat) if stat.st_nlink == 1 && !sys::is_dir(&stat) => gfid.to_string().into_bytes(),
             None if index.places(gfid).is_ok() && index.place(gfid).and_then(|_| index.dir(gfid)).err() == Some(Errno::ENOENT) => {
                 if has_lost_its_gfid(index, gfid) {
@@ -209,6 +215,12 @@ impl Search {
         }
         Ok(())
     }
+}
+
+/// Whether an index entry has neither data nor a gfid yet.
+fn is_half_created(index: &Index, gfid: Gfid, stat: &Stat) -> bool {
+    let has_content = sys::is_dir(stat) || (sys::kind(stat) == FileKind::File && stat.st_size > 0);
+    !has_content && At::Path(index.private(), &leaf_path(gfid)).gfid() == Ok(None)
 }
 
 /// The objects in a record of the change log, if it changes a name.
@@ -240,7 +252,7 @@ fn delete_swept(index: &mut Index, name: &[u8]) -> Res<()> {
         index.companions.remove(gfid)?;
     }
     let has_data = sys::stat_at(index.private(), &swept_path(name)).is_ok_and(|stat| stat.st_size > 0 && stat.st_nlink == 1);
-    match parse_name(name).filter(|_| has_data && !name.ends_with(b".dir")) {
+    match parse_name(name).filter(|gfid| (has_data || index.held.is_pending(*gfid)) && !name.ends_with(b".dir")) {
         Some(gfid) => index.held.take(gfid, &swept_path(name)),
         None => sys::unlink(index.private(), &swept_path(name)),
     }

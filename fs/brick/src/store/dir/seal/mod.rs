@@ -43,7 +43,11 @@ fn inspect(index: &mut Index, gfid: Gfid, lists: bool) -> Res<Evidence> {
         own.inspect(|e| known.insert(gfid, &e.name, Some(e.gfid))).fold(0, |sum, e| sum ^ name_hash(&e.name, e.gfid))
     });
     let has_lost_write = record.as_ref().is_some_and(|record| index.sealer.has_lost_write(record));
-    Ok(Evidence { seal: record.and_then(|record| record.seal), digests, names, has_lost_write })
+    let found = Evidence { seal: record.and_then(|record| record.seal), digests, names, has_lost_write };
+    if found.has_wrong_names() {
+        index.sealer.note_unbalanced(gfid);
+    }
+    Ok(found)
 }
 
 /// Verifies a directory if a lookup has not `found` what was there before.
@@ -85,6 +89,9 @@ fn reseal(index: &mut Index, gfid: Gfid, expected: Option<Seal>, mut seal: Seal)
     seal.digests = Some(seal.digests.map_or_else(|| digests::compute(gfid, at, &stat, true), Ok)?);
     seal.names.take_if(|_| !sys::is_dir(&stat));
     index.sealer.write(at, &Record { gfid, seal: Some(seal), ..record })?;
+    if seal.names != expected.and_then(|seal| seal.names) {
+        index.sealer.unbalanced().remove(gfid);
+    }
     if expected.is_none() && sys::kind(&stat) == FileKind::File {
         // A short header moves into the record, which then fits into the inode again.
         index.sealer.stamp = Stamp::Keep;
@@ -225,6 +232,9 @@ impl SealStore for DirStore {
             }
             SealCall::BeginRewrite { gfid, version } => rewrite::begin(&mut self.index, gfid, version)?,
             SealCall::FinishRewrite { gfid } => rewrite::finish(self, gfid)?,
+            SealCall::NoteWrongNames { gfid } => self.index.sealer.note_unbalanced(gfid),
+            SealCall::ExpectName { dir, hash } => self.index.sealer.unbalanced().put(dir, hash),
+            SealCall::SyncHeld => self.index.held.sync()?,
             SealCall::Reindex { parent, ref name, gfid } => {
                 self.mark_dirty(gfid.bucket())?;
                 return reindex::restore_confirmed(&mut self.index, parent, name, gfid).map(SealReturn::Answer);

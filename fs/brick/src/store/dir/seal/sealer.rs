@@ -16,6 +16,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Far more objects than a repair has in flight.
 const REWRITES_MAX: usize = 4096;
+/// Directories with wrong names that are remembered.
+const UNBALANCED_MAX: usize = 4096;
 
 /// As [`name_hash`], for a name's path.
 pub fn entry_hash(path: &[u8], gfid: Gfid) -> u64 {
@@ -28,11 +30,13 @@ pub struct Sealer {
     pub stamp: Stamp,
     pub versions: VersionCache,
     rewrites: Mutex<Lru<Gfid, u64>>,
+    unbalanced: Mutex<Lru<Gfid, u64>>,
 }
 
 impl Default for Sealer {
     fn default() -> Self {
-        Self { is_on: false, stamp: Stamp::default(), versions: VersionCache::default(), rewrites: Mutex::new(Lru::new(REWRITES_MAX)) }
+        let (rewrites, unbalanced) = (Mutex::new(Lru::new(REWRITES_MAX)), Mutex::new(Lru::new(UNBALANCED_MAX)));
+        Self { is_on: false, stamp: Stamp::default(), versions: VersionCache::default(), rewrites, unbalanced }
     }
 }
 
@@ -40,6 +44,19 @@ impl Sealer {
     /// The objects that a repair is about to create, with their versions. They are unfinished from the start.
     pub fn rewrites(&self) -> MutexGuard<'_, Lru<Gfid, u64>> {
         self.rewrites.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The directories whose names were found to contradict their seals. Their sums are never marked as unknown, since a crash would then
+    /// erase the evidence. Each has the hash of a lost name that is about to return, or 0.
+    pub fn unbalanced(&self) -> MutexGuard<'_, Lru<Gfid, u64>> {
+        self.unbalanced.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`Self::unbalanced`].
+    pub fn note_unbalanced(&self, dir: Gfid) {
+        let mut unbalanced = self.unbalanced();
+        let returning = unbalanced.get(dir).unwrap_or_default();
+        unbalanced.put(dir, returning);
     }
 
     /// Writes a record, and caches its version.
@@ -103,8 +120,18 @@ impl Sealer {
     pub fn change_names<T>(&self, dir: &File, difference: u64, change: impl FnOnce() -> Res<T>) -> Res<T> {
         let at = At::Fd(dir);
         let Some(record @ Record { seal: Some(seal), .. }) = Record::read(at)? else { return change() };
-        Record { seal: Some(Seal { names: None, ..seal }), ..record.clone() }.write(at)?;
+        let returning = self.unbalanced().get(record.gfid);
+        if returning.is_none() {
+            Record { seal: Some(Seal { names: None, ..seal }), ..record.clone() }.write(at)?;
+        }
         let result = change();
+        // The sum has a lost name already.
+        let difference = if returning == Some(difference) && result.is_ok() {
+            self.unbalanced().put(record.gfid, 0);
+            0
+        } else {
+            difference
+        };
         self.finish(at, record, result.is_ok().then(|| Seal { names: seal.names.map(|sum| sum ^ difference), ..seal }));
         result
     }

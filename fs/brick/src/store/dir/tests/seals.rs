@@ -109,6 +109,22 @@ fn what_a_heal_removes_is_held_with_its_path_until_it_expires() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_restart_in_the_middle_of_a_removal_does_not_cancel_a_permanent_hold() {
+    let mut b = sealed();
+    b.store().execute(&SealCall::Retain { gfids: vec![id(1)], retention: Retention::Permanent }).unwrap();
+    b.store().heal_to_limbo(id(1)).unwrap();
+    b.reopen();
+    b.store().heal_unlink(id(1), b"f").unwrap();
+    b.reopen();
+    b.store().execute(&SealCall::Retain { gfids: vec![id(3)], retention: Retention::None }).unwrap();
+    b.store().heal_remove(id(3)).unwrap();
+    let held = PlainBrick::look(&b.path()).unwrap().held().unwrap();
+    assert_eq!(held.iter().map(|object| (&*object.path, object.is_permanent)).collect::<Vec<_>>(), [("/d/f", true)]);
+    assert!(b.path().join(format!(".brickraft/held/pending/{}", id(3))).symlink_metadata().is_err());
+}
+
+#[test]
+#[ignore = "needs root"]
 fn an_index_entry_with_a_damaged_name_is_replaced() {
     let mut b = sealed();
     let entry = b.path().join(format!(".brickraft/index/00/03/{}", id(3)));
