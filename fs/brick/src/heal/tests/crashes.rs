@@ -18,7 +18,7 @@ const FILES: [(&str, Gfid); 2] = [("one", Gfid([2; 16])), ("two", Gfid([3; 16]))
 
 /// What is known to have changed while the target was away.
 #[derive(Clone, Copy, Debug)]
-enum History {
+pub(super) enum History {
     Nothing,
     Objects,
     Buckets,
@@ -44,7 +44,7 @@ struct Case {
 impl Case {
     /// The first brick has lost the files.
     fn bricks(self) -> ([DirStore; 2], [TempDir; 2]) {
-        let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let temp = directories();
         let (mut stores, (mode, uid, gid)) = (temp.each_ref().map(dir_store), (0o750, 0, 0));
         for store in &mut stores {
             store.enable();
@@ -71,16 +71,8 @@ impl Case {
         (stores, temp)
     }
 
-    fn heal(self, [source, target]: [&mut DirStore; 2], is_restart: bool) {
-        source.heal_swept(true).and_then(|()| target.heal_swept(false)).expect("sweep");
-        let objects = [Gfid::ROOT, self.dir, FILES[0].1, FILES[1].1];
-        let (plan, changed) = match self.history {
-            History::Nothing => (HealPlan::objects(objects), Some([].into())),
-            History::Objects => (HealPlan::objects(objects), Some(objects.into())),
-            History::Buckets => (HealPlan::buckets(objects.map(|gfid| gfid.bucket())), None),
-        };
-        let absence = Absence { is_restart, is_journaled: true, changed: if is_restart { Some([].into()) } else { changed }, last_seq: 4 };
-        assert!(run(&mut Healer::of_return(plan, Default::default(), RETURNING, absence), [source, target], usize::MAX));
+    fn heal(self, stores: [&mut DirStore; 2], is_restart: bool) {
+        heal(stores, &[Gfid::ROOT, self.dir, FILES[0].1, FILES[1].1], self.history, is_restart);
     }
 
     /// `stores` begins with the brick that was damaged.
@@ -102,7 +94,32 @@ impl Case {
     }
 }
 
-fn restart(stores: [DirStore; 2]) -> [DirStore; 2] {
+/// They are in memory, because thousands of bricks are made and synced.
+pub(super) fn directories() -> [TempDir; 2] {
+    [(); 2].map(|()| tempfile::tempdir_in("/dev/shm").expect("a directory"))
+}
+
+/// `is_restart`: the target was in sync until both bricks restarted.
+pub(super) fn heal([source, target]: [&mut DirStore; 2], objects: &[Gfid], history: History, is_restart: bool) {
+    source.heal_swept(true).and_then(|()| target.heal_swept(false)).expect("sweep");
+    let (plan, changed) = match history {
+        History::Nothing => (HealPlan::objects(objects.to_vec()), Some([].into())),
+        History::Objects => (HealPlan::objects(objects.to_vec()), Some(objects.iter().copied().collect())),
+        History::Buckets => (HealPlan::buckets(objects.iter().map(|gfid| gfid.bucket())), None),
+    };
+    let absence = Absence { is_restart, is_journaled: true, changed: if is_restart { Some([].into()) } else { changed }, last_seq: 9 };
+    assert!(run(&mut Healer::of_return(plan, Default::default(), RETURNING, absence), [source, target], usize::MAX));
+}
+
+/// Returns whether the work has ended before that system call.
+pub(super) fn crash_at(point: u64, work: impl FnOnce()) -> bool {
+    crash::arm(Some(point));
+    let outcome = catch_unwind(AssertUnwindSafe(work));
+    crash::arm(None);
+    outcome.map_err(|panic| assert!(panic.is::<crash::Killed>(), "it has panicked by itself")).is_ok()
+}
+
+pub(super) fn restart(stores: [DirStore; 2]) -> [DirStore; 2] {
     stores.map(|store| {
         let path = store.path().to_owned();
         drop(store);
@@ -117,9 +134,7 @@ fn crash_everywhere(dir: Gfid, loss: Lost) {
         let case = Case { dir, loss, history };
         for point in 0.. {
             let (mut stores, _temp) = case.bricks();
-            crash::arm(Some(point));
-            let has_ended = catch_unwind(AssertUnwindSafe(|| case.heal(stores.each_mut(), false))).is_ok();
-            crash::arm(None);
+            let has_ended = crash_at(point, || case.heal(stores.each_mut(), false));
             let mut stores = restart(stores);
             case.heal(stores.each_mut(), false);
             case.check(&mut stores, &format!("after a crash at {point}"));

@@ -1,6 +1,7 @@
 //! Heals between two models: random trees, moved directories, interruptions, changes meanwhile.
 
 mod crashes;
+mod damaged;
 mod format;
 mod interrupted;
 mod loss;

@@ -40,7 +40,7 @@ pub(crate) mod crash {
     thread_local! { static LEFT: Cell<Option<u64>> = const { Cell::new(None) }; }
 
     /// What a killed change unwinds with.
-    pub(in super::super) struct Killed;
+    pub(crate) struct Killed;
 
     /// Dies at the `n`-th point from now (0: the next).
     pub(crate) fn arm(n: Option<u64>) {

@@ -208,9 +208,11 @@ impl Search {
     /// The count says nothing if only the logged objects of a bucket were searched. There the log's last record must explain the leftover.
     fn conclude(&self, index: &mut Index) -> Res<()> {
         let is_leftover = |gfid: Gfid| self.interrupted.contains(&gfid) || self.changed.buckets.contains(&gfid.bucket());
+        // An interrupted release leaves the others of an earlier sweep.
+        let is_alone = sys::entries(&sys::open_dir(index.private(), b"swept")?, 0, 0).nth(1).is_none();
         match &self.swept {
             (0, _) => {}
-            (1, name) if parse_name(name).is_none_or(is_leftover) => delete_swept(index, name)?,
+            (1, name) if is_alone && parse_name(name).is_none_or(is_leftover) => delete_swept(index, name)?,
             (count, _) => tracing::warn!(path = %index.path().display(), count, "moved files without a name to .brickraft/swept"),
         }
         Ok(())

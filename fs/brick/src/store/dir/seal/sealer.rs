@@ -125,13 +125,11 @@ impl Sealer {
             Record { seal: Some(Seal { names: None, ..seal }), ..record.clone() }.write(at)?;
         }
         let result = change();
-        // The sum has a lost name already.
-        let difference = if returning == Some(difference) && result.is_ok() {
+        if returning == Some(difference) && result.is_ok() {
+            // The sum and the version cover this name already.
             self.unbalanced().put(record.gfid, 0);
-            0
-        } else {
-            difference
-        };
+            return result;
+        }
         self.finish(at, record, result.is_ok().then(|| Seal { names: seal.names.map(|sum| sum ^ difference), ..seal }));
         result
     }
