@@ -27,6 +27,12 @@ def variants(value: bytes, earlier: bytes | None, other: bytes | None) -> dict[s
     return {damage: new for damage, new in found.items() if new is not None and new != value}
 
 
+def flipped_name(path: Path) -> Path:
+    """A name that differs in one bit, and is not in use."""
+    names = (path.with_name(path.name[:-1] + chr(ord(path.name[-1]) ^ 1 << bit)) for bit in range(5))
+    return next(it for it in names if not os.path.lexists(it))
+
+
 def remove(*paths: Path) -> None:
     for path in paths:
         (shutil.rmtree if stat.S_ISDIR(path.lstat().st_mode) else os.unlink)(path)
@@ -71,7 +77,7 @@ class Target:
         entry, path = self.entry, self.entry.path
         found: dict[tuple[str, str], Callable[[], object]] = {
             ("entry", "remove"): lambda: remove(path),
-            ("entry", "flip"): lambda: path.rename(path.with_name(path.name[:-1] + chr(ord(path.name[-1]) ^ 1))),
+            ("entry", "flip"): lambda: path.rename(flipped_name(path)),
         }
         if self.former:
             found["entry", "revert"] = partial(path.rename, self.former)
