@@ -73,7 +73,9 @@ REPLAYS = {
     ("primary", "stopped", "read", 3, 4): ["pointer it text flip"],
     ("primary", "stopped", "rebalance", 1, 4): ["brick orphans inode unreadable"],
     ("primary", "dirty", "change", 2, 4): ["small it trusted.brickraft.gfid swap", "directory it trusted.brickraft.gfid flip", "large it inode swap"],
-    ("primary", "stopped", "heal", 2, 4): ["brick far/snapshots/1 trusted.brickraft.gfid flip"],
+    ("primary", "stopped", "heal", 2, 4): ["brick far/snapshots/1 trusted.brickraft.gfid flip", "brick far/snapshots/1 inode zero"],
+    ("secondary", "takeover", "heal", 3, 4): ["brick far/snapshots names zero"],
+    ("primary", "power-cut", "scrub", 3, 4): ["brick root owner flip"],
 }
 
 

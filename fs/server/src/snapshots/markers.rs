@@ -2,6 +2,7 @@
 
 use super::Res;
 use super::job::{Job, mkdir};
+use brickraft_brick::replica::ReplicaError;
 use brickraft_vocabulary::fop::{Fop, Gfid, SetAttr};
 use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::snapshot::layout::{MARKERS, MARKERS_NAME, cut_name};
@@ -25,10 +26,15 @@ pub(super) async fn add(job: &Job, markers: &[(Cut, Marker)], state: MarkerState
     job.change(batch).await
 }
 
-/// Asks a second brick for markers that this one lacks. If only this disk has lost them, their repair ends the job.
+/// Has the core look for markers that this brick lacks. It asks a second brick, and after a restart it waits for one.
+/// If only this disk has lost them, their repair ends the job.
 pub(super) async fn confirm_missing(job: &Job, markers: &[(Cut, Marker)]) -> Res {
-    let names = markers.iter().map(|(cut, _)| cut_name(*cut)).collect();
-    Job { confirms_missing: true, ..job.clone() }.missing(MARKERS, names).await.map(drop)
+    for (cut, _) in markers {
+        if let Err(ReplicaError::Busy) = job.call(Fop::Lookup { parent: MARKERS, name: cut_name(*cut) }).await {
+            return Err(ReplicaError::Busy);
+        }
+    }
+    Ok(())
 }
 
 /// Advances the state of markers, and returns the cuts that have none.
