@@ -8,7 +8,7 @@ use crate::mistyped::did_you_mean;
 use crate::print::table;
 use crate::progress::{Reading, clock};
 use anyhow::{Result, anyhow, bail, ensure};
-use brickraft_fs::volume::rebalance::{Rebalance, RebalanceState, UNREADABLE_FILE};
+use brickraft_fs::volume::rebalance::{Rebalance, RebalanceState, needs_operator};
 use brickraft_management::protocol::{Ask, RebalanceReport};
 use serde_json::Value;
 use std::cell::{Cell, OnceCell};
@@ -65,7 +65,7 @@ pub(super) fn status(c: &Context_, name: &str, wait: bool) -> Result<()> {
             progress.update(|last| if last.0 == state { last } else { (state, Instant::now()) });
             // A mover that cannot start gives no reason.
             let unhealed = || blocked_by_disk(&c.ask(&Ask::VolumeHealInfo { name: name.to_owned() }).ok()?);
-            let find = || r.why.clone().filter(|why| why == UNREADABLE_FILE).or_else(|| stuck.find(c, name)).or_else(unhealed);
+            let find = || r.why.clone().filter(|why| needs_operator(why)).or_else(|| stuck.find(c, name)).or_else(unhealed);
             (progress.get().1.elapsed() > BLOCKED_MAX).then(find).flatten().map(|why| obstacle.set(why)).is_some()
         };
         let unfinished = |report: &RebalanceReport| unfinished(&report.rebalance).filter(|_| !is_blocked(&report.rebalance));

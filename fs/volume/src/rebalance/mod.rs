@@ -81,6 +81,15 @@ const BUSY_POLLS_MAX: u32 = 16;
 #[doc(hidden)]
 pub const UNREADABLE_FILE: &str =
     "damaged files or directories cannot be moved; `brickraft status` names them: restore, confirm or remove them";
+/// The same for an object that has lost a name, or has a hard link outside the volume.
+const UNNAMED: &str = "cannot find all names of an object; run `brickraft volume check`";
+
+/// Whether this [`Rebalance::why`] lasts until an operator acts.
+#[doc(hidden)]
+#[must_use]
+pub fn needs_operator(why: &str) -> bool {
+    [UNREADABLE_FILE, UNNAMED].contains(&why)
+}
 
 /// Why a mover stops before its end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

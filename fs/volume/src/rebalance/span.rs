@@ -5,7 +5,7 @@ use super::listing::{FAR_NAMES_MAX, FarNames, Key, names_in, objects, top_dirs, 
 use super::mirror::{BATCH_NAMES, Mirror};
 use super::pace::Pace;
 use super::remove::remove;
-use super::{Ledger, Mover, Moving, POLL, Trouble};
+use super::{Ledger, Mover, Moving, POLL, Trouble, UNNAMED};
 use crate::record::BucketTable;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
@@ -29,7 +29,6 @@ const CLOSED_MAX: Duration = Duration::from_secs(2);
 const DIRTY_MAX: usize = 4 * BATCH_NAMES;
 const IN_USE: &str = "some directories cannot move while a mount of an earlier release holds locks on their files";
 const RESTARTED: &str = "a group failed over, or files changed faster than they could be copied; these buckets are copied again";
-const UNNAMED: &str = "cannot find all names of an object; run `brickraft volume check`";
 
 /// What one piece came to.
 enum Piece<T = Copied> {
