@@ -9,6 +9,7 @@ use super::{Admission, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, TimeSpec, XATTR_FENCE};
+use brickraft_vocabulary::pointer::Pointer;
 use brickraft_vocabulary::steps::ExpectedOwner;
 use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
@@ -40,7 +41,7 @@ pub struct Fence;
 
 impl Guard for Fence {
     fn admit(&mut self, cx: &mut Cx, _: &mut Pipeline, r: &mut ClientRequest, _: &[Attr]) -> Admission {
-        check_owner(cx, r).and_then(|()| check_token(cx, r)).map_err(ReplicaError::Errno)
+        check_owner(cx, r).and_then(|()| check_pointer(cx, r)).and_then(|()| check_token(cx, r)).map_err(ReplicaError::Errno)
     }
 
     fn answer(&mut self, cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
@@ -73,6 +74,12 @@ fn check_owner(cx: &mut Cx, r: &ClientRequest) -> Result<(), Errno> {
         Reply::Attr(attr) if owner.matches(&attr) => Ok(()),
         _ => Err(Errno::ESTALE),
     }
+}
+
+/// A mount that removes a pointer because it leads nowhere sends its text. A repair may have corrected that since.
+fn check_pointer(cx: &mut Cx, r: &ClientRequest) -> Result<(), Errno> {
+    let (Fop::Leave { gfid, .. }, Some(_)) = (&r.fop, Pointer::parse(&r.payload)) else { return Ok(()) };
+    if cx.store.query(&Fop::ReadLink { gfid: *gfid })? == Reply::Data(r.payload.clone()) { Ok(()) } else { Err(Errno::ENOENT) }
 }
 
 /// The file's fence; 0 where it has none, or where there is no such file: the operation itself finds that out.

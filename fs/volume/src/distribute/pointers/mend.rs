@@ -11,9 +11,10 @@ use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, LockHow, Reply, if_a
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
-use brickraft_vocabulary::pointer::far_name;
+use brickraft_vocabulary::pointer::{self, far_name};
+use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::translator::Translator;
-use brickraft_vocabulary::volume::Locked;
+use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
@@ -89,7 +90,10 @@ impl<V: Translator> Pointers<V> {
     fn remove_dangling(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
         self.router.send(caller, pointer.to, sync(Gfid::FAR))?;
         if self.router.holder(caller, pointer.to, (Gfid::FAR, pointer.stand(at.parent)), UNCACHED)?.is_none() {
-            if_any(self.router.send(caller, at.parent, (at.leave(pointer.own), UNCACHED)))?;
+            // The primary removes it only if it still has this text.
+            let text = pointer::Pointer { to: pointer.to, kind: pointer.kind }.text();
+            let leave = Step::Do { fop: at.leave(pointer.own), through: Through { fence: UNCACHED, hold: 0 }, bytes: text.len() as u32 };
+            if_any(self.router.in_one_request(caller, at.parent, &[leave], text.as_bytes()))?;
         }
         Ok(())
     }
