@@ -245,6 +245,11 @@ pub(super) async fn mark_both_unreadable(cx: &Cx, gfid: Gfid) -> Result<(), Errn
 /// As [`pass_on_damage`], for a directory whose names the target has got from the source. Otherwise that copy would win the next repair.
 pub(super) async fn pass_on_imbalance(cx: &Cx, dir: Gfid) -> Result<(), Errno> {
     let source = inspect_fully(cx, cx.source, dir, true).await?;
+    if source.recorded().names.is_some() && source.names.is_none() {
+        // It has changed during its listing. The repair after the heal lists it under a lock.
+        cx.note_damaged(dir);
+        return mark_incomplete(cx, cx.target, dir).await;
+    }
     let found = inspect_fully(cx, cx.target, dir, true).await?;
     source.has_wrong_names().then(|| cx.note_damaged(dir));
     // If the source has recorded the target's names, they were copied before the damage.
