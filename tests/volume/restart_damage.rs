@@ -4,7 +4,7 @@ use crate::bad_copies::rot;
 use crate::clean_stop::stop_and_start;
 use crate::lab::Lab;
 use crate::outage_damage::{OLD, save_inode, volume_with, write_at};
-use crate::support::{command, text, wait_for};
+use crate::support::{command, run, text, wait_for};
 use crate::writer::write_durably;
 use brickraft_fs::store::XATTR_GFID;
 use std::fs;
@@ -43,6 +43,29 @@ fn a_marker_that_says_deleted_on_one_brick_deletes_no_snapshot() {
         }
     });
     assert_eq!(fs::read(lab.hosts[2].mount("h3", "rep", "mnt").join(".snaps/first/file")).expect("read"), b"old");
+}
+
+#[test]
+fn a_marker_without_a_seal_that_is_lost_or_says_deleted_deletes_no_snapshot() {
+    let lab = Lab::with_cluster();
+    lab.start_volume_with(&["--format-level", "4"]);
+    let file = lab.hosts[2].mount("h3", "rep", "mnt").join("file");
+    write_durably(&file, b"old").expect("write");
+    lab.hosts[2].ok(&["volume", "snapshot", "create", "first", "rep", "no-timestamp"]);
+    fs::write(&file, b"new").expect("write");
+    for is_lost in [true, false] {
+        let private = lab.brick_dir(lab.primary()).join(".brickraft");
+        stop_and_start(&lab, || {
+            let marker = private.join("far/snapshots/1");
+            if is_lost {
+                run(command(["find"]).arg(&private).arg("-samefile").arg(marker).arg("-delete"));
+            } else {
+                std::os::unix::fs::lchown(marker, Some(2), None).expect("chown");
+            }
+        });
+        let saved = lab.hosts[2].mount("h3", "rep", "mnt").join(".snaps/first/file");
+        assert_eq!(wait_for("the snapshot", Duration::from_secs(60), || fs::read(&saved).ok()), b"old");
+    }
 }
 
 #[test]

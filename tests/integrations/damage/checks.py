@@ -55,12 +55,11 @@ def changed(before: Copy, after: Copy) -> Iterator[tuple[str, str]]:
 
 
 class Checks:
-    def __init__(self, bed: Testbed, model: Model, damaged: set[str], is_decidable: bool, must_drain: bool = False, is_sealed: bool = True) -> None:
+    def __init__(self, bed: Testbed, model: Model, damaged: set[str], is_decidable: bool, must_drain: bool = False) -> None:
         """Call this before the damage. Unless `is_decidable`, the `damaged` specimens may answer EIO."""
         self.bed, self.model, self.damaged, self.is_decidable = bed, model, damaged, is_decidable
         # Whether a heal without damage can prove its deletions, and so keeps nothing aside.
         self.must_drain = must_drain
-        self.is_sealed = is_sealed
         self.good = {brick: read_copy(brick) for brick in bed.bricks(0) if brick != bed.victim}
         # Specimens whose content is unknown, because a change has failed.
         self.unknown: set[str] = set()
@@ -91,8 +90,6 @@ class Checks:
             for owner, result in results:
                 is_excused = self.allows_eio(owner) and owner in reported
                 is_excused |= owner in self.only_copies and all("new.note" in it[1] for it in result.result()) and bool(self.bed.alarms())
-                # Without a seal, only a scrub compares all attributes.
-                is_excused |= not self.is_sealed and when == AT_FIRST and bool({owner, SHARED} & self.damaged)
                 found = [it for it in result.result() if not is_excused or is_wrong_data(*it)]
                 if self.has_stray_links or (when == AT_FIRST and {owner, SHARED} & self.damaged):
                     # A link count is right only once the file's other directories are repaired.

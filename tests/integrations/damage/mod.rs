@@ -16,6 +16,11 @@ fn a_sample_of_each_kind_of_damage_loses_nothing() {
 }
 
 #[test]
+fn damage_to_objects_without_seals_is_not_served() {
+    run_tester(&["replays", "--level=4", "--moment=dirty", "--jobs=2"]);
+}
+
+#[test]
 #[ignore = "needs soak"]
 fn no_fault_that_the_enumeration_has_found_returns() {
     run_tester(&["replays", "--jobs=4"]);

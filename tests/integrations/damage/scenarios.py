@@ -222,7 +222,7 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
     if any(case.damage == "unreadable" for case in cases):
         # It may take fsck to bring the brick back.
         damaged.add(SHARED)
-    checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=(is_sealed := scenario.level >= SEALED_LEVEL), is_sealed=is_sealed)
+    checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=scenario.level >= SEALED_LEVEL)
     checks.with_bad_data = {owner for case, owner in owners.items() if case.part in ("data", "size")}
     checks.with_lost_tree = {owner for case, owner in owners.items() if case.part == "tree"}
     checks.has_stray_links = any(case.feature == SHARED and case[2:] == ("entry", "flip") for case in cases)

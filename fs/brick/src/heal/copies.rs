@@ -5,7 +5,7 @@ use super::cx::{Cx, lock};
 use super::healer::{Direction, HealItem, HealPlan};
 use super::judge::{Candidate, Integrity, Standing, Verdict};
 use super::leg::Span;
-use super::loss::hold_if_nameless;
+use super::loss::{hold_if_nameless, unpublish_marker};
 use super::proof::mark_unreadable;
 use super::rewrite;
 use super::seals::{self, inspect, inspect_fully};
@@ -16,6 +16,7 @@ use crate::checksums::calls::{BlockCall, Report};
 use crate::store::seals::{Evidence, Retention, Seal, SealCall};
 use brickraft_copy::content::{ContentSum, UNREADABLE};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
+use brickraft_vocabulary::pointer::{POINTER_ID, Pointer};
 use bytes::Bytes;
 use std::sync::{Arc, OnceLock};
 
@@ -76,6 +77,12 @@ impl Observation {
         self.info.as_ref().is_some_and(|info| info.attr.kind == kind)
     }
 
+    /// Damage can turn a pointer into a symbolic link, but not the reverse.
+    fn is_pointer(&self) -> bool {
+        let has_text = |info: &ObjectInfo| info.target.as_deref().and_then(Pointer::parse).is_some();
+        self.info.as_ref().is_some_and(|info| (info.attr.uid, info.attr.gid) == (POINTER_ID, POINTER_ID) && has_text(info))
+    }
+
     /// Whether it is a valid copy of an earlier state.
     pub fn has_lost_write(&self) -> bool {
         self.evidence.has_lost_write && !self.evidence.is_broken()
@@ -89,7 +96,7 @@ impl Observation {
         let integrity = match seals::integrity(&self.evidence) {
             _ if self.is_damaged() => Integrity::Damaged,
             Integrity::Unverified | Integrity::Verified if self.has_other_size => Integrity::Doubtful,
-            Integrity::Unverified if self.matches_signature => Integrity::Verified,
+            Integrity::Unverified if self.matches_signature || self.is_pointer() => Integrity::Verified,
             integrity => integrity,
         };
         let Seal { version, is_unconfirmed, .. } = self.evidence.recorded();
@@ -213,6 +220,11 @@ impl CopyStep {
     /// Adds the names that the target's directory lacks, and removes none.
     pub fn merge(direction: Direction, dir: Gfid) -> Self {
         Self::new(direction, move |cx| heal(cx, dir, HealItem::union()))
+    }
+
+    /// Makes the target's copy of a snapshot's marker pending.
+    pub fn unpublish(direction: Direction, gfid: Gfid) -> Self {
+        Self::new(direction, async move |cx: Cx| unpublish_marker(&cx, gfid).await)
     }
 
     /// Seals the other brick's copy as it is.

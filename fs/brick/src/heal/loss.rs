@@ -18,7 +18,8 @@ use super::wire::{self, Part};
 use super::{rewrite, seals};
 use crate::store::seals::{Retention, SealCall, name_hash};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, NAME_BYTES_MAX};
-use brickraft_vocabulary::snapshot::layout::{is_hidden, is_marker};
+use brickraft_vocabulary::snapshot::MarkerState;
+use brickraft_vocabulary::snapshot::layout::{MARKERS, is_hidden, is_marker};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -84,15 +85,26 @@ pub(super) async fn restore(cx: &Cx) -> Result<(), Errno> {
 /// since one block has the inodes of a directory and of its first files. Those that may have been deleted are held.
 pub(super) async fn review_restored(cx: &Cx, dir: Gfid, names: &[&NameEntry]) -> Result<(), Errno> {
     for &entry in names {
-        if (cx.is_unchanged(dir) || cx.is_unchanged(entry.gfid)) && cx.stat(cx.source, entry.gfid).await?.is_none() {
+        let is_current = cx.is_unchanged(dir) || cx.is_unchanged(entry.gfid);
+        if (is_current || dir == MARKERS) && cx.stat(cx.source, entry.gfid).await?.is_none() {
+            if !is_current {
+                unpublish_marker(cx, entry.gfid).await?;
+            }
             cx.state().missed_by_seal.insert((dir, entry.clone()));
         }
     }
     seals::retain(cx, &names.iter().map(|entry| entry.gfid).collect::<Vec<_>>(), Err(Retention::Permanent)).await
 }
 
+/// Makes the target's marker pending, because its state is in doubt. Versions are saved for it until the store has decided.
+pub(super) async fn unpublish_marker(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
+    let marker = cx.stat(cx.target, gfid).await?.ok_or(Errno::ENOENT)?;
+    let attr = ExactAttr { uid: MarkerState::Pending as u32, ..ExactAttr::from(&marker.attr) };
+    wire::done(cx.tell(HealCall::SetAttr { gfid, attr }).await?)
+}
+
 /// Whether the target's copy of a snapshot's directory may be incomplete. A snapshot takes a missing version for an unchanged object,
-/// so such a directory must not verify. Markers are restored from the store.
+/// so such a directory must not verify. Markers that both bricks lack are restored from the store.
 pub(super) fn may_lack_versions(cx: &Cx, dir: Gfid) -> bool {
     is_hidden(dir) && !is_marker(dir) && !cx.is_unchanged(dir)
 }

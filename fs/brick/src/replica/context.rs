@@ -202,6 +202,12 @@ impl<S: Disk + ?Sized> Context<S> {
         self.group.in_sync.iter().copied().filter(|&b| b != self.brick).collect()
     }
 
+    /// Whether no seal verifies an object, or that it is absent.
+    pub fn lacks_seal(&mut self, gfid: Gfid) -> bool {
+        let Some(seals) = self.store.seals() else { return false };
+        !seals.is_confirmed(gfid) && seals.fingerprint(gfid, &[]).map_or(self.format_level < FormatLevel::V5, |copy| !copy.is_sealed)
+    }
+
     /// Whether this is the only brick in sync, and another one may return with a better copy.
     pub const fn awaits_second_copy(&self) -> bool {
         self.group.in_sync.len() == 1 && self.group.members.len() > 1

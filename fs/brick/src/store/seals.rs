@@ -107,6 +107,8 @@ pub struct Fingerprint {
     pub gfid: Gfid,
     /// Equal copies may have different versions, so this is not compared.
     pub version: u64,
+    /// Nor is this.
+    pub is_sealed: bool,
     pub digests: Digests,
     /// A file's size, or the recorded sum of a directory's names.
     pub content: Option<u64>,
@@ -215,11 +217,14 @@ pub trait SealStore {
 
     fn stamp(&mut self) -> &mut Stamp;
 
-    /// Whether the store would notice that the object has lost an inode write. Without seals nothing needs confirming.
+    /// Whether the store would notice that the object has lost an inode write, which takes a seal.
     fn is_confirmed(&mut self, gfid: Gfid) -> bool;
 
     /// Of the entry `name` in a directory, or of the object itself if the name is empty.
     fn fingerprint(&mut self, gfid: Gfid, name: &[u8]) -> Option<Fingerprint>;
+
+    /// The sum of the names that a directory has now, unless they are too many to be listed at once.
+    fn sum_of_names(&mut self, gfid: Gfid) -> Option<u64>;
 
     /// This copy was compared with another brick's.
     fn confirm(&mut self, copy: &Fingerprint);

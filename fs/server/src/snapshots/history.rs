@@ -150,7 +150,7 @@ impl<'a> Names<'a> {
     pub async fn resolve(&self, name: &Bytes) -> Res<(Option<Target>, Cut)> {
         for &(cut, parent) in &self.sources {
             if cut == Cut::LIVE {
-                return Ok((target_of(self.job.look(Fop::Lookup { parent, name: name.clone() }).await?), cut));
+                return Ok((target_of(self.job.lookup(parent, name.clone()).await?), cut));
             }
             if let Some(value) = self.job.read_record(parent, name).await? {
                 return Ok((decode(&value)?, cut));

@@ -80,6 +80,12 @@ impl Job {
         if let Fop::GetAttr { gfid } | Fop::ReadDir { gfid, .. } | Fop::Lookup { parent: gfid, .. } = query {
             self.compare(gfid).await?;
         }
+        if let Fop::ReadDir { gfid, cookie: 0, .. } = query
+            && self.view(|view| Ok(view.has_unsealed_names(gfid)))?
+        {
+            // This compares its names with a second brick.
+            except(Errno::ENOENT, Box::pin(self.call(Fop::Open { gfid, flags: 0 })).await)?;
+        }
         except(Errno::ENOENT, self.view(|view| view.query(&query)))
     }
 
@@ -94,13 +100,15 @@ impl Job {
         Ok(())
     }
 
-    /// The object with this name. See [`Self::confirms_missing`].
+    /// The entry with this name. See [`Self::confirms_missing`].
+    pub async fn lookup(&self, parent: Gfid, name: Bytes) -> Res<Option<Reply>> {
+        let found = self.look(Fop::Lookup { parent, name: name.clone() }).await?;
+        self.confirm_lookup(parent, name, found.is_some()).await.map(|()| found)
+    }
+
+    /// The object with this name.
     pub async fn find(&self, parent: Gfid, name: Bytes) -> Res<Option<Gfid>> {
-        let lookup = Fop::Lookup { parent, name };
-        match self.look(lookup.clone()).await? {
-            Some(found) => Ok(found.object()),
-            None => self.confirm_missing(lookup).await.map(|()| None),
-        }
+        Ok(self.lookup(parent, name).await?.and_then(|found| found.object()))
     }
 
     /// Those of the names that a directory lacks.
@@ -114,9 +122,13 @@ impl Job {
         Ok(self.find(version.dir(), object_name(version.gfid)).await?.is_some())
     }
 
-    /// The core asks a second brick. If that has the name, the repair of this disk ends the tenure.
-    async fn confirm_missing(&self, lookup: Fop) -> Res {
-        if self.view(|view| Ok(view.may_have_lost(&lookup) && (self.confirms_missing || view.is_too_large_to_verify(&lookup))))? {
+    /// Has the core ask a second brick where no seal suffices. If this disk's answer was wrong, its repair ends the tenure.
+    async fn confirm_lookup(&self, parent: Gfid, name: Bytes, is_found: bool) -> Res {
+        let lookup = Fop::Lookup { parent, name };
+        let may_be_lost = |view: &mut SnapshotView<'_>| {
+            !is_found && view.may_have_lost(&lookup) && (self.confirms_missing || view.is_too_large_to_verify(&lookup))
+        };
+        if self.view(|view| Ok(may_be_lost(view) || view.has_unsealed_names(parent)))? {
             except(Errno::ENOENT, Box::pin(self.call(lookup)).await)?;
         }
         Ok(())
@@ -175,11 +187,20 @@ impl Job {
         if lookups.replace(lookups.get().wrapping_add(1)) == u8::MAX {
             task::yield_now().await;
         }
-        // Any link of a long record can be missing.
-        let mut failed = None;
-        let value = self.view(|view| record::read(|query| view.query(query).inspect_err(|_| failed = Some(query.clone())), parent, name));
-        if let Some(lookup @ Fop::Lookup { .. }) = failed {
-            self.confirm_missing(lookup).await?;
+        // Any link of a long record can be missing or damaged.
+        let mut links = Vec::new();
+        let value = self.view(|view| {
+            let ask = |query: &Fop| {
+                let result = view.query(query);
+                if let Fop::Lookup { name, .. } = query {
+                    links.push((name.clone(), result.is_ok()));
+                }
+                result
+            };
+            record::read(ask, parent, name)
+        });
+        for (name, is_found) in links {
+            self.confirm_lookup(parent, name, is_found).await?;
         }
         value
     }

@@ -5,6 +5,7 @@
 
 use super::flight::Op;
 use super::order::{Order, Ticket};
+use crate::replica::verify::confirm::Asked;
 use crate::replica::{ClientRequest, Disk, HealTag, RepOp};
 use crate::store::Access;
 use brickraft_vocabulary::wire::DirectRead;
@@ -14,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Most prefetches that are under way or wait to be polled. Beyond it, work runs at once and may block.
 const PREFETCHES_MAX: usize = 4096;
 
-/// An operation in the order. The flag of a request says that a second brick was asked already.
+/// An operation in the order. The flag of a change says that a second brick was asked already.
 pub enum Task {
-    Query(ClientRequest, bool),
+    Query(ClientRequest, Asked),
     Change(ClientRequest, bool),
     Internal(RepOp),
     Replicated(Op),

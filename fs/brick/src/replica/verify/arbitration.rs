@@ -9,6 +9,7 @@ use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::recovery::heal_session::HealSession;
 use crate::replica::{BrickId, Cx, LocalCopy};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+use brickraft_vocabulary::snapshot::{MarkerState, layout::is_marker};
 use std::collections::VecDeque;
 
 /// How an arbitration has ended.
@@ -202,6 +203,16 @@ impl Arbitration {
             }
             self.observe();
             return None;
+        }
+        let state = |copy: &Observation| copy.info.as_ref().filter(|_| copy.evidence.seal.is_none()).map(|link| link.attr.uid);
+        let deletes_snapshot = is_marker(gfid) && state(own).map(MarkerState::of) == Some(MarkerState::Deleted);
+        if deletes_snapshot && !are_dirs && read_alike && !self.all_have_the_same(state) {
+            // The store decides whether it was deleted.
+            let others = self.bricks[1..].iter().map(|&peer| (Direction::Push, peer, peer));
+            for (direction, peer, changed) in [(Direction::Pull, self.bricks[1], cx.brick)].into_iter().chain(others) {
+                self.actions.push_back(Action { peer, step: CopyStep::unpublish(direction, gfid), changes: Some(changed) });
+            }
+            return Some(Outcome::Settled);
         }
         let is_complete = self.bricks.len() == cx.group.members.len();
         if !is_complete && (own.evidence.is_broken() || own.has_lost_write()) {

@@ -3,7 +3,7 @@
 //! This covers negative answers, lookups in a directory whose names are not verified by its seal, and the attributes of a listed directory or an opened file. A mismatch is
 //! [repaired](super::repair) before the request runs again. It also sends the comparisons of a [first use](super::first_use).
 
-use super::first_use::FirstUse;
+use super::first_use::{Compared, FirstUse};
 use super::repair::Repairs;
 use crate::hints::HintCache;
 use crate::replica::protocol::pipeline::Pipeline;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// The objects of one answer that are repaired at a time.
-const SUSPECTS_MAX: usize = 32;
+pub const SUSPECTS_MAX: usize = 32;
 
 /// An unanswered query to another brick.
 struct Probe {
@@ -29,7 +29,10 @@ struct Probe {
 
 impl Probe {
     fn send(&self, cx: &mut Cx, id: u64) {
-        let payload = if let Purpose::FirstUse { copies, .. } = &self.purpose { copies.encode() } else { Bytes::new() };
+        let payload = match &self.purpose {
+            Purpose::FirstUse { copies, .. } | Purpose::Confirm { names: Some(copies), .. } => copies.encode(),
+            _ => Bytes::new(),
+        };
         cx.send_with(self.peer, PeerMsg::Query { epoch: cx.group.epoch, id, after: self.after, fop: self.fop.clone() }, payload);
     }
 }
@@ -37,7 +40,8 @@ impl Probe {
 #[allow(clippy::large_enum_variant, reason = "nearly all are of the large kind")]
 pub enum Purpose {
     /// Compare with the local answer. `by_name`: the other brick looks the directory up in its parent.
-    Confirm { request: ClientRequest, mine: FopResult, by_name: bool },
+    /// `names`: those of a directory without a seal are compared too.
+    Confirm { request: ClientRequest, mine: FopResult, by_name: bool, names: Option<FirstUse> },
     /// Compare the objects that the request would show.
     FirstUse { request: ClientRequest, copies: FirstUse },
     /// Have the other brick read a cold directory while this one does, since a comparison follows.
@@ -48,10 +52,21 @@ pub enum Purpose {
     Repair,
 }
 
+/// What a second brick has been asked for a query.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Asked {
+    Nothing,
+    Answer,
+    /// That, or the objects in the answer.
+    Objects,
+}
+
 /// How a request continues after its probe.
 pub enum Resume {
     /// It runs without another probe.
     Confirmed(ClientRequest),
+    /// The same after the comparison of a first use.
+    Compared(ClientRequest),
     /// The probe by name was inconclusive, so it starts over.
     Unconfirmed(ClientRequest),
     /// It concerns a striped file that has a name only on the other brick.
@@ -112,6 +127,7 @@ pub struct Confirmer {
     /// The last answer to `StatFs`, and the bytes that were free on this brick then.
     last_statfs: Option<(StatFs, u64)>,
     pub hints: HintCache,
+    pub compared: Compared,
 }
 
 impl Confirmer {
@@ -138,7 +154,8 @@ impl Confirmer {
         let (Some(of), Some(probe)) = (second, probe_of(&r.fop)) else { return false };
         let mine = cx.store.query(&probe);
         let lookup = self.hints.take_lookup(&r.fop);
-        let purpose = Purpose::Confirm { request: r.clone(), mine, by_name: lookup.is_some() };
+        let names = FirstUse::of_names(cx, &r.fop, lookup.as_ref());
+        let purpose = Purpose::Confirm { request: r.clone(), mine, by_name: lookup.is_some(), names };
         self.probe(cx, pipeline, of, lookup.unwrap_or(probe), purpose);
         true
     }
@@ -170,17 +187,24 @@ impl Confirmer {
         (theirs, payload): (FopResult, &[u8]),
     ) -> Option<Resume> {
         let probe = self.probes.remove(&id)?;
+        if let Purpose::FirstUse { request, copies } | Purpose::Confirm { request, names: Some(copies), .. } = &probe.purpose {
+            let mut suspects = copies.conclude(cx, &mut self.compared, payload, |gfid| pipeline.is_changing(gfid));
+            suspects.retain(|gfid| repairs.undecided.is_worth_repairing(*gfid));
+            if !suspects.is_empty() {
+                if repairs.has_room() && cx.check_intact() {
+                    // The other brick may lack the name, so the directory goes first.
+                    let entries = suspects.into_iter().filter(|gfid| *gfid != copies.object).take(SUSPECTS_MAX);
+                    let objects: Vec<_> = [copies.object].into_iter().chain(entries).collect();
+                    repairs.queue_suspects(cx, &objects, false, Some(request.clone()));
+                } else {
+                    pipeline.busy(cx, request);
+                }
+                return None;
+            }
+        }
         match probe.purpose {
             Purpose::Prefetch => {}
-            Purpose::FirstUse { request, copies } => match &copies.conclude(cx, payload, |gfid| pipeline.is_changing(gfid))[..] {
-                [] => return Some(Resume::Confirmed(request)),
-                _ if !repairs.has_room() || !cx.check_intact() => pipeline.busy(cx, &request),
-                // The other brick may lack the name, so the directory goes first.
-                suspects => {
-                    let entries = suspects.iter().copied().filter(|gfid| *gfid != copies.object).take(SUSPECTS_MAX);
-                    repairs.queue_suspects(cx, &[copies.object].into_iter().chain(entries).collect::<Vec<_>>(), false, Some(request));
-                }
-            },
+            Purpose::FirstUse { request, .. } => return Some(Resume::Compared(request)),
             Purpose::Repair => repairs.on_probe_reply(theirs),
             Purpose::FreeSpace { request, least, left } => {
                 let bytes = |s: &StatFs| u128::from(s.bavail) * u128::from(s.frsize);
@@ -190,12 +214,12 @@ impl Confirmer {
                 };
                 self.ask_free_space(cx, pipeline, request, least, left);
             }
-            Purpose::Confirm { request, mine, by_name: true } => {
+            Purpose::Confirm { request, mine, by_name: true, .. } => {
                 let is_unchanged = probe_of(&request.fop).is_some_and(|probe| cx.store.query(&probe) == mine);
                 let agrees = is_unchanged && mine.is_ok() && theirs.is_ok() && agree(&mine, &theirs);
                 return Some(if agrees { Resume::Confirmed(request) } else { Resume::Unconfirmed(request) });
             }
-            Purpose::Confirm { request, mine, by_name: false } => {
+            Purpose::Confirm { request, mine, by_name: false, .. } => {
                 if let (Fop::Stripe { .. }, Ok(Reply::Attr(ours)), Ok(Reply::Attr(theirs))) = (&request.fop, &mine, &theirs)
                     && ours.nlink < theirs.nlink
                 {

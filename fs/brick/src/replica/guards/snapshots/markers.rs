@@ -2,10 +2,9 @@
 
 use super::index::list_cuts;
 use crate::replica::Cx;
-use crate::store::seals::NameCheck;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::project::ProjectId;
-use brickraft_vocabulary::snapshot::layout::{MARKERS, cut_name, parse_cut_name};
+use brickraft_vocabulary::snapshot::layout::{MARKERS, cut_name, is_marker, parse_cut_name};
 use brickraft_vocabulary::snapshot::{Cut, Marker, MarkerState, record};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +25,20 @@ fn scopes(marker: &Marker) -> impl Iterator<Item = Option<ProjectId>> {
     marker.projects.iter().copied().map(Some).chain(marker.projects.is_empty().then_some(None))
 }
 
+/// Whether the index has a marker that has lost its name.
+fn has_nameless_marker(cx: &mut Cx) -> bool {
+    let (bucket, after) = (MARKERS.bucket().0, Some(MARKERS));
+    cx.attr(MARKERS).is_ok()
+        && matches!(cx.store.query(&Fop::Objects { first: bucket, last: bucket, after }), Ok(Reply::Objects(page))
+            if page.iter().any(|&(gfid, ..)| is_marker(gfid) && cx.store.heal_lost(gfid, false) == Ok(true)))
+}
+
+/// The links whose state on this disk would have a snapshot deleted.
+pub(in crate::replica) fn deleted_markers(cx: &mut Cx) -> Vec<Gfid> {
+    let all = Markers::load(cx).unwrap_or_default().all;
+    all.into_values().filter(|(_, state, _)| *state == MarkerState::Deleted).map(|(link, ..)| link).collect()
+}
+
 impl Markers {
     pub(super) fn load(cx: &mut Cx) -> Result<Self, Errno> {
         let mut markers = Self::default();
@@ -37,7 +50,7 @@ impl Markers {
         if self.all.is_empty() && (cx.has_wrong_names(Gfid::FAR) || cx.store.heal_lost(MARKERS, false) == Ok(true)) {
             return vec![Gfid::FAR, MARKERS];
         }
-        let has_wrong_names = cx.store.seals().is_some_and(|seals| seals.check_names(MARKERS) == NameCheck::Wrong);
+        let has_wrong_names = cx.has_wrong_names(MARKERS) || (cx.lacks_seal(MARKERS) && has_nameless_marker(cx));
         let links = self.all.values().map(|(link, ..)| *link).filter(|link| cx.has_broken_seal(*link, false));
         links.chain((has_wrong_names || self.has_unreadable).then_some(MARKERS)).collect()
     }

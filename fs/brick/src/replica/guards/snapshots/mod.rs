@@ -53,6 +53,8 @@ pub struct Snapshots {
     markers: Option<Markers>,
     /// What has to be judged before they are used: a lost or altered marker would have its snapshot's versions deleted from all copies.
     pub damaged_markers: Vec<Gfid>,
+    /// They are about to be compared with another brick's.
+    pub awaits_comparison: bool,
     index: CutIndex,
     reserve: Reserve,
     /// Counts the events after which versions may have come or gone: heals, and moves of buckets.
@@ -89,6 +91,7 @@ impl Guard for Snapshots {
 impl Snapshots {
     fn markers(&mut self, cx: &mut Cx) -> Result<&Markers, Errno> {
         let markers = match &mut self.markers {
+            _ if self.awaits_comparison => return Err(AWAITS_REPAIR),
             Some(markers) => markers,
             empty => {
                 let markers = empty.insert(Markers::load(cx)?);

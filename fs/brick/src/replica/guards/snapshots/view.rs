@@ -5,9 +5,10 @@ use super::{names_hidden, read_label};
 use crate::replica::guards::migration::changes_gate;
 use crate::replica::guards::projects::boundary::covers;
 use crate::replica::protocol::{primary::Primary, sessions::Known};
+use crate::replica::verify::first_use::FirstUse;
 use crate::replica::{Cx, changes};
 use crate::store::seals::NameCheck;
-use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid};
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::gate::Gate;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::ProjectId;
@@ -46,8 +47,13 @@ impl SnapshotView<'_> {
 
     /// Whether a `GetAttr` through the core would first compare the object with a second brick.
     pub fn is_uncompared(&mut self, gfid: Gfid) -> bool {
-        let is_possible = self.cx.group.in_sync.len() > 1 && self.primary.repairs.undecided.is_worth_repairing(gfid);
-        is_possible && self.cx.store.seals().is_some_and(|seals| !seals.is_confirmed(gfid) && seals.fingerprint(gfid, &[]).is_some())
+        let (query, Primary { confirmer, repairs, .. }) = ((&Fop::GetAttr { gfid }, &Ok(Reply::Done)), &mut *self.primary);
+        FirstUse::of(self.cx, query, Some(&mut confirmer.compared), |gfid| repairs.undecided.is_worth_repairing(gfid)).is_some()
+    }
+
+    /// Whether only a second brick can verify a directory's names, and there is one.
+    pub fn has_unsealed_names(&mut self, dir: Gfid) -> bool {
+        self.cx.group.in_sync.len() > 1 && self.cx.lacks_seal(dir)
     }
 
     /// Whether a lookup's directory has a seal, but too many names for it to confirm a failed lookup.

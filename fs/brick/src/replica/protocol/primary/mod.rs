@@ -38,6 +38,7 @@ pub struct Primary {
     pub repairs: Repairs,
     blocks: BlockRepairs,
     known_damage: KnownDamage,
+    has_compared_markers: bool,
     /// Clients wait until it has ended.
     takeover: Option<TakeOver>,
     restart: RestartWait,
@@ -183,6 +184,7 @@ impl Primary {
         }
         self.transfer.take_if(|transfer| is_drained && !transfer.prepare(cx, &self.pipeline, self.repairs.jobs_left()));
         self.restart.update(cx, &self.joins);
+        moved |= self.compare_markers(cx);
         if self.is_serving() && !self.holds_changes(cx.now) {
             moved |= !self.restart.is_waiting() && self.admit_backlog(cx);
             moved |= self.guards.locks.advance(cx, &mut self.pipeline);

@@ -12,7 +12,7 @@ use crate::replica::protocol::order::{Ticket, keys};
 use crate::replica::protocol::tasks::{DataTask, Task};
 use crate::replica::protocol::{order::Mode::Exclusive, sessions::Known};
 use crate::replica::recovery::lineage::Lineage;
-use crate::replica::verify::{access, confirm::Resume, undecided::is_misnamed};
+use crate::replica::verify::{access, confirm::Asked, confirm::Resume, undecided::is_misnamed};
 use crate::replica::{ClientRequest, Cx, LocalCopy, RepOp, ReplicaError};
 use crate::store::{DataDone, DataOp};
 use crate::touches::{is_change, named_objects};
@@ -46,7 +46,7 @@ impl Primary {
         }
         let is_held = self.restart.holds(&r.fop) || (self.holds_changes(cx.now) && is_change(&r.fop));
         if self.is_serving() && self.incarnation_after_transfer().is_none() && !is_held {
-            self.admit(cx, r, false);
+            self.admit(cx, r, Asked::Nothing);
         } else if self.backlog.len() < BACKLOG_MAX {
             self.backlog.push_back(r);
         } else {
@@ -61,7 +61,7 @@ impl Primary {
             if r.epoch != cx.group.epoch && r.epoch + 1 != cx.group.epoch {
                 cx.refuse(&r, ReplicaError::WrongEpoch { config: cx.group.clone() });
             } else if !self.pipeline.deduplicate(cx, &r) {
-                self.admit(cx, r, false);
+                self.admit(cx, r, Asked::Nothing);
             }
         }
         for op in self.pipeline.internal.drain(..) {
@@ -74,15 +74,17 @@ impl Primary {
     pub(super) fn resume(&mut self, cx: &mut Cx, next: Resume) {
         match next {
             Resume::Confirmed(r) if self.is_frozen() && is_change(&r.fop) => self.pipeline.busy(cx, &r),
-            Resume::Confirmed(r) => self.admit(cx, r, true),
-            Resume::Unconfirmed(r) => self.admit(cx, r, false),
-            Resume::NamedElsewhere(r, gfid) if self.scrubs.has_searched_name(gfid) => self.admit(cx, r, true),
+            Resume::Confirmed(r) => self.admit(cx, r, Asked::Answer),
+            Resume::Compared(r) => self.admit(cx, r, Asked::Objects),
+            Resume::Unconfirmed(r) => self.admit(cx, r, Asked::Nothing),
+            Resume::NamedElsewhere(r, gfid) if self.scrubs.has_searched_name(gfid) => self.admit(cx, r, Asked::Answer),
             Resume::NamedElsewhere(r, _) => self.pipeline.busy(cx, &r),
         }
     }
 
-    /// Puts a request into the order. `confirmed`: other bricks were asked already.
-    fn admit(&mut self, cx: &mut Cx, r: ClientRequest, confirmed: bool) {
+    /// Puts a request into the order.
+    fn admit(&mut self, cx: &mut Cx, r: ClientRequest, asked: Asked) {
+        let confirmed = asked != Asked::Nothing;
         if !self.pipeline.has_room(cx, &r, self.confirmer.pending()) {
             return self.pipeline.busy(cx, &r);
         }
@@ -102,7 +104,7 @@ impl Primary {
             self.pipeline.begin_request(&r);
             Task::Change(r, confirmed)
         } else {
-            Task::Query(r, confirmed)
+            Task::Query(r, asked)
         };
         cx.tasks.insert(ticket, task);
     }
@@ -118,7 +120,7 @@ impl Primary {
     /// An operation has its turn.
     pub fn start(&mut self, cx: &mut Cx, local: &mut LocalCopy, ticket: Ticket) {
         match cx.tasks.remove(ticket) {
-            Some(Task::Query(r, confirmed)) => self.start_query(cx, ticket, r, confirmed),
+            Some(Task::Query(r, asked)) => self.start_query(cx, ticket, r, asked),
             Some(Task::Change(r, confirmed)) => self.start_change(cx, local, ticket, r, confirmed),
             Some(Task::Internal(op)) => self.start_internal(cx, local, ticket, op),
             Some(Task::Repair) if self.blocks.on_turn(ticket) => {}
@@ -312,7 +314,7 @@ impl Primary {
         local.record_change(cx, &flight.op);
         if !flight.op.is_sync() {
             self.observe(cx, Event::Started(&flight));
-
+            self.confirmer.compared.note_change(&flight.op);
             self.joins.note_started(&flight.op);
             if flight.local.is_some() {
                 self.joins.note_applied(&flight.op);
@@ -348,8 +350,8 @@ impl Primary {
         self.pipeline.answer(cx, flight, self.repairs.is_undoing(seq));
     }
 
-    fn start_query(&mut self, cx: &mut Cx, ticket: Ticket, r: ClientRequest, confirmed: bool) {
-        let broken = broken_objects(cx, &r.fop, &[]);
+    fn start_query(&mut self, cx: &mut Cx, ticket: Ticket, r: ClientRequest, asked: Asked) {
+        let (confirmed, broken) = (asked != Asked::Nothing, broken_objects(cx, &r.fop, &[]));
         if self.repairs_first(cx, &r, broken) {
             return cx.order.done(ticket);
         }
@@ -367,7 +369,7 @@ impl Primary {
             return self.answer_query(cx, r, confirmed, result, payload);
         }
         if let Fop::Read { gfid, offset, len } = r.fop {
-            cx.tasks.insert(ticket, Task::Query(r, confirmed));
+            cx.tasks.insert(ticket, Task::Query(r, asked));
             return cx.submit(DataTask::Query(ticket), DataOp::Read { gfid, offset, len });
         }
         // A file that cannot be repaired must still be removable.
@@ -393,7 +395,7 @@ impl Primary {
         let checks_names = is_unconfirmed && matches!(r.fop, Fop::Lookup { .. });
         let mut broken = broken_entries(cx, &r.fop, checks_names);
         broken.extend((broken.is_empty() && cx.group.in_sync.len() == 1 && is_misnamed(&r.fop, &result)).then_some(Gfid::FAR));
-        if self.repairs_first(cx, &r, broken) || self.compares_first(cx, &r, &result) {
+        if self.repairs_first(cx, &r, broken) || self.compares_first(cx, &r, &result, asked) {
             return cx.order.done(ticket);
         }
         if let Some(blocks) = access::damaged_entry(cx, &r.fop, &result).filter(|_| !confirmed || cx.awaits_second_copy()) {
@@ -417,7 +419,8 @@ impl Primary {
     }
 
     pub fn on_read(&mut self, cx: &mut Cx, ticket: Ticket, done: DataDone) {
-        let Some(Task::Query(r, confirmed)) = cx.tasks.remove(ticket) else { return };
+        let Some(Task::Query(r, asked)) = cx.tasks.remove(ticket) else { return };
+        let confirmed = asked != Asked::Nothing;
         let (result, payload) = match done {
             DataDone::Read(Ok(data)) => match access::damaged_blocks(cx, &r.fop, &data) {
                 Some(blocks) => return self.repair_for(cx, r, confirmed, blocks),
@@ -434,6 +437,8 @@ impl Primary {
         if was_tried && access::has_unreadable_checksums(cx, blocks.0) {
             // It is another brick's turn.
             self.answer_query(cx, r, true, Err(Errno::EIO), Bytes::new())
+        } else if was_tried && self.may_have_lost_inode_write(cx, blocks.0) {
+            self.repairs.queue_suspects(cx, &[blocks.0], false, Some(r));
         } else if was_tried {
             cx.refuse(&r, ReplicaError::Errno(Errno::EIO))
         } else {
@@ -456,7 +461,7 @@ impl Primary {
             return self.confirmer.answer_statfs(cx, &mut self.pipeline, r, mine);
         }
         if result == Err(Errno::ENOENT) && !confirmed && find_again(cx, &r) {
-            return self.admit(cx, r, true);
+            return self.admit(cx, r, Asked::Answer);
         }
         // The chunks of a deleted head are removed from all bricks, although this one may only have lost its other name.
         let is_deleted = matches!(&result, Ok(Reply::Head(head)) if head.is_deleted);

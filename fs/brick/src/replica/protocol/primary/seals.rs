@@ -1,9 +1,9 @@
 //! Keeps requests from using objects that contradict their seals. Such a request runs again after the repair.
 
 use super::Primary;
-use crate::replica::guards::snapshots::names_hidden;
+use crate::replica::guards::snapshots::{markers::deleted_markers, names_hidden};
 use crate::replica::paths::Names;
-use crate::replica::verify::{access, confirm::Purpose, first_use::FirstUse};
+use crate::replica::verify::{access, confirm::Asked, confirm::Purpose, confirm::SUSPECTS_MAX, first_use::FirstUse};
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use crate::store::seals::{Evidence, SealCall, SealReturn};
 use crate::touches::{is_change, named_objects};
@@ -11,7 +11,7 @@ use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, Rep
 use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::level::FormatLevel;
-use brickraft_vocabulary::snapshot::record;
+use brickraft_vocabulary::snapshot::{layout::MARKERS, record};
 
 /// The objects of a request that are damaged. `behind`: those whose names it removes or moves.
 pub(super) fn broken_objects(cx: &mut Cx, fop: &Fop, behind: &[Attr]) -> Vec<Gfid> {
@@ -105,6 +105,19 @@ impl Primary {
         (broken.is_empty() && (!is_too_long || cx.awaits_second_copy())).then_some(if is_known { result } else { Err(record::DAMAGED) })
     }
 
+    /// Only a second brick shows that a list of snapshots without a seal has lost or deleted one. So it is judged before this primary uses it.
+    pub(super) fn compare_markers(&mut self, cx: &mut Cx) -> bool {
+        let is_due = self.is_serving() && cx.group.in_sync.len() > 1 && !std::mem::replace(&mut self.has_compared_markers, true);
+        let is_queued = is_due && cx.format_level >= FormatLevel::V4 && cx.lacks_seal(MARKERS);
+        if is_queued {
+            // Requests wait for the directory, so it comes last.
+            let links = deleted_markers(cx).into_iter().take(SUSPECTS_MAX);
+            self.repairs.queue_suspects(cx, &links.chain([MARKERS]).collect::<Vec<_>>(), false, None);
+        }
+        self.guards.snapshots.awaits_comparison = self.restart.is_waiting() || self.repairs.is_suspect(MARKERS);
+        is_queued
+    }
+
     /// Has the damaged markers of snapshots judged. Those without a good copy are used as they are, unless a brick may return with one.
     pub(super) fn repair_markers(&mut self, cx: &mut Cx) {
         let repairs = &mut self.repairs;
@@ -128,17 +141,26 @@ impl Primary {
     }
 
     /// Has a second brick confirm the objects in an answer, if it is their first use. Returns whether it has taken charge of the request.
-    pub(super) fn compares_first(&mut self, cx: &mut Cx, r: &ClientRequest, result: &FopResult) -> bool {
-        let Some(copies) = FirstUse::of(cx, &r.fop, result, |gfid| self.repairs.undecided.is_worth_repairing(gfid)) else { return false };
+    pub(super) fn compares_first(&mut self, cx: &mut Cx, r: &ClientRequest, result: &FopResult, asked: Asked) -> bool {
+        // What has changed since this request's comparison must not delay it for ever.
+        let compared = Some(&mut self.confirmer.compared).filter(|_| asked != Asked::Objects);
+        let is_wanted = |gfid| self.repairs.undecided.is_worth_repairing(gfid);
+        let Some(copies) = FirstUse::of(cx, (&r.fop, result), compared, is_wanted) else { return false };
         let (peer, probe) = (cx.others()[0], Fop::GetAttr { gfid: copies.object });
         self.confirmer.probe(cx, &mut self.pipeline, peer, probe, Purpose::FirstUse { request: r.clone(), copies });
         true
     }
 
+    /// Whether a file whose blocks could not be repaired should be judged as a whole. Its size and checksums may be older ones.
+    pub(super) fn may_have_lost_inode_write(&self, cx: &mut Cx, gfid: Gfid) -> bool {
+        let is_possible = cx.group.in_sync.len() > 1 && self.repairs.has_room() && self.repairs.undecided.is_worth_repairing(gfid);
+        is_possible && cx.store.seals().is_some_and(|seals| !seals.is_confirmed(gfid))
+    }
+
     /// `fop` waits for this brick's disk. If a comparison is going to follow, the other disk should read at the same time.
     pub(super) fn prefetch_at_second_brick(&mut self, cx: &mut Cx, fop: &Fop) {
         if matches!(fop, Fop::ReadDir { cookie: 0, plus: true, .. } | Fop::Lookup { .. })
-            && cx.format_level >= FormatLevel::V5
+            && cx.store.seals().is_some()
             && let Some(&peer) = cx.others().first()
         {
             self.confirmer.probe(cx, &mut self.pipeline, peer, fop.clone(), Purpose::Prefetch);

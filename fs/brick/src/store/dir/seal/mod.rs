@@ -21,12 +21,22 @@ use crate::store::{BrickStore, check};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use findings::DirState;
 use record::Record;
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, Stat, fadvise};
 use std::fs::File;
 
 /// A directory with more names, or a larger size, is not listed in one call.
 const LISTED_MAX: usize = 1024;
 const LISTED_BYTES_MAX: i64 = 64 << 10;
+
+/// `None` unless it is a directory that can be listed in one call.
+fn sum_of_names(index: &mut Index, gfid: Gfid, stat: &Stat) -> Res<Option<u64>> {
+    let is_small = sys::is_dir(stat) && stat.st_size <= LISTED_BYTES_MAX;
+    let listing = is_small.then(|| repair::entries(index, gfid, 0, LISTED_MAX)).transpose()?.filter(|(_, next)| *next == 0);
+    Ok(listing.map(|(all, _)| {
+        let (known, own) = (index.findings.known(), all.iter().filter(|e| e.gfid != STRANGER));
+        own.inspect(|e| known.insert(gfid, &e.name, Some(e.gfid))).fold(0, |sum, e| sum ^ name_hash(&e.name, e.gfid))
+    }))
+}
 
 fn inspect(index: &mut Index, gfid: Gfid, lists: bool) -> Res<Evidence> {
     let read = |index: &mut Index| index.find(gfid).and_then(|(obj, stat)| Ok((Record::read(obj.at(index.private()))?, obj, stat)));
@@ -36,12 +46,7 @@ fn inspect(index: &mut Index, gfid: Gfid, lists: bool) -> Res<Evidence> {
         found => found?,
     };
     let digests = digests::compute(gfid, obj.at(index.private()), &stat, true)?;
-    let lists = lists && index.sealer.is_on && sys::is_dir(&stat) && stat.st_size <= LISTED_BYTES_MAX;
-    let listing = lists.then(|| repair::entries(index, gfid, 0, LISTED_MAX)).transpose()?.filter(|(_, next)| *next == 0);
-    let names = listing.map(|(all, _)| {
-        let (known, own) = (index.findings.known(), all.iter().filter(|e| e.gfid != STRANGER));
-        own.inspect(|e| known.insert(gfid, &e.name, Some(e.gfid))).fold(0, |sum, e| sum ^ name_hash(&e.name, e.gfid))
-    });
+    let names = if lists && index.sealer.is_on { sum_of_names(index, gfid, &stat)? } else { None };
     let has_lost_write = record.as_ref().is_some_and(|record| index.sealer.has_lost_write(record));
     let found = Evidence { seal: record.and_then(|record| record.seal), digests, names, has_lost_write };
     if found.has_wrong_names() {
@@ -75,7 +80,8 @@ fn fingerprint(at: At<'_>) -> Option<Fingerprint> {
     let (Seal { version, digests, names, .. }, file) =
         (seal.unwrap_or_default(), Some(sys::attr(gfid, &stat)).filter(|attr| attr.kind == FileKind::File));
     let digests = digests::compute(gfid, at, &stat, digests.is_none_or(digests::has_xattrs)).ok()?;
-    Some(Fingerprint { gfid, version, digests, content: file.as_ref().map(|attr| attr.size).or(names), mtime: file.map(|attr| attr.mtime) })
+    let (content, mtime) = (file.as_ref().map(|attr| attr.size).or(names), file.map(|attr| attr.mtime));
+    Some(Fingerprint { gfid, version, is_sealed: seal.is_some(), digests, content, mtime })
 }
 
 fn reseal(index: &mut Index, gfid: Gfid, expected: Option<Seal>, mut seal: Seal) -> Res<()> {
@@ -131,7 +137,7 @@ impl SealStore for DirStore {
     }
 
     fn is_confirmed(&mut self, gfid: Gfid) -> bool {
-        !self.index.sealer.is_on || self.index.sealer.versions.is_confirmed(gfid)
+        self.index.sealer.versions.is_confirmed(gfid)
     }
 
     fn fingerprint(&mut self, gfid: Gfid, name: &[u8]) -> Option<Fingerprint> {
@@ -144,8 +150,13 @@ impl SealStore for DirStore {
         fingerprint(At::Path(&*index.hinted_dir(gfid).ok()?, &index.far.path(gfid, name).ok()?))
     }
 
+    fn sum_of_names(&mut self, gfid: Gfid) -> Option<u64> {
+        let (_, stat) = self.index.find_hinted(gfid).or_else(|| self.index.find(gfid).ok())?;
+        sum_of_names(&mut self.index, gfid, &stat).ok()?
+    }
+
     fn confirm(&mut self, copy: &Fingerprint) {
-        if self.index.sealer.is_on {
+        if copy.is_sealed {
             self.index.sealer.versions.confirm(copy.gfid, copy.version);
         }
     }
@@ -160,7 +171,7 @@ impl SealStore for DirStore {
 
     fn is_broken(&mut self, gfid: Gfid, is_thorough: bool) -> bool {
         let index = &mut self.index;
-        let check = |index: &Index, at: At<'_>, stat: &rustix::fs::Stat| {
+        let check = |index: &Index, at: At<'_>, stat: &Stat| {
             let record = Record::read(at).ok()?;
             let is_broken = record.as_ref().map_or(!gfid.is_top(), |r| {
                 r.gfid != gfid || index.sealer.has_lost_write(r) || digests::contradict(r, at, stat, is_thorough)
