@@ -77,7 +77,8 @@ pub async fn some_brick(state: &str) -> Option<String> {
     (!names.is_empty()).then(|| pick(&names).clone())
 }
 
-async fn bricks_in_state(state: &str) -> Result<Vec<String>, String> {
+/// The bricks for which `volume status` shows this state.
+pub async fn bricks_in_state(state: &str) -> Result<Vec<String>, String> {
     let status: Vec<VolumeStatusReport> = query(&Ask::VolumeStatus { name: Some(name()) }).await?;
     Ok(status[0].bricks.iter().filter(|brick| brick.state == state).map(|brick| brick.name.clone()).collect())
 }

@@ -21,6 +21,9 @@ use tokio::sync::oneshot;
 
 const FILES: usize = 8;
 const O_RDWR: u32 = 2;
+/// What the other mount writes to a file in place, and to one that it renames over it.
+const REWRITTEN: &str = "newer";
+const REPLACED: &str = "other";
 
 /// What the mount that is cut off does to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,12 +115,14 @@ fn other_mount(mount: &Mount, plan: &Plan, uses_lock: bool) -> Result<()> {
         thread::sleep(ms(100));
     }
     for name in plan.iter().filter(|(.., is_rewritten)| *is_rewritten).map(|(name, ..)| name.as_str()).chain(["ledger"]) {
-        let mut file = match if_any(mount.lookup(dir, name))?.filter(|_| chance(0.5) || name == "ledger") {
+        let kept = if_any(mount.lookup(dir, name))?.filter(|_| chance(0.5) || name == "ledger");
+        let content = if kept.is_some() { REWRITTEN } else { REPLACED };
+        let mut file = match kept {
             Some(attr) => mount.open(attr.gfid, O_RDWR)?,
             None => put(mount, dir, "new", "?").and_then(|file| mount.rename((dir, "new"), (dir, name), 0).and(Ok(file)))?,
         };
         mount.truncate(&file, 0)?;
-        mount.write(&file, Some(0), b"newer")?;
+        mount.write(&file, Some(0), content.as_bytes())?;
         mount.fsync(&mut file)?;
     }
     mount.fsync(&mut top)
@@ -130,13 +135,17 @@ fn check(mount: &Mount, plan: &Plan, (deferred, is_clean): (usize, bool), is_sho
         saved += &read(mount, entry.gfid)?;
     }
     require!(!is_short || (is_clean && saved.is_empty()), "a short cut has caused an error, or put this aside: {saved}");
-    require!(content(mount, dir, "ledger")?.as_deref() == Some("newer"), "a change under a lost lock has taken effect");
+    require!(content(mount, dir, "ledger")?.as_deref() == Some(REWRITTEN), "a change under a lost lock has taken effect");
     let mut has_refused_file = false;
     for (name, change, is_rewritten) in &plan[..deferred] {
         let found = content(mount, dir, name)?;
         has_refused_file |= *change == Change::Create && *is_rewritten;
         let is_kept = has_refused_file && *change == Change::Remove && found.is_some();
-        require!(!is_rewritten || found.as_deref() == Some("newer"), "a late {change:?} has left {found:?} in {name}");
+        require!(!is_rewritten || matches!(found.as_deref(), Some(REWRITTEN | REPLACED)), "a late {change:?} has left {found:?} in {name}");
+        if *change == Change::Remove && found.as_deref() == Some(REPLACED) {
+            // Its file is gone as it was asked, so nothing has to be reported.
+            continue;
+        }
         if !is_short && (*is_rewritten || uses_lock || is_kept) {
             let is_saved =
                 saved.contains(&format!("late {name}")) || (matches!(change, Change::Remove | Change::Replace) && saved.contains(name));

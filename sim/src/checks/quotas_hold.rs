@@ -46,14 +46,15 @@ fn stored(store: &mut SimStore, project: ProjectId) -> [u64; 2] {
     sum
 }
 
-/// Compares the volume's only quota, which is on `dir`, with the bricks. Returns its bytes and objects.
+/// Compares the volume's only quota, which is on `dir`, with the primaries. Returns its bytes and objects.
+/// Other copies may take less space, since a heal turns zeros into holes.
 pub async fn check_usage(world: &World, dir: Gfid) -> [u64; 2] {
-    let layout = operator::layout().await;
     let disk = |brick: &String| world.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk");
     eventually("the quota's usage to be that of the bricks", async || {
         let list = Ask::VolumeQuota { name: VOLUME.into(), command: QuotaCommand::List { paths: Vec::new() } };
         let quota = operator::query::<Vec<Quota>>(&list).await?.pop().ok_or("no quota is listed")?;
-        let groups = layout.iter().map(|group| stored(&mut disk(&group[0]).state().store, ProjectId::of(dir)));
+        let primaries = operator::bricks_in_state("primary").await?;
+        let groups = primaries.iter().map(|brick| stored(&mut disk(brick).state().store, ProjectId::of(dir)));
         let expected = groups.fold([0, 0], |a, b| [a[0] + b[0], a[1] + b[1]]);
         let is_right = [quota.bytes, quota.objects].map(|gauge| gauge.map(|gauge| gauge.used)) == expected.map(Some) && !quota.is_counting;
         if is_right { Ok(expected) } else { Err(format!("{quota:?} instead of {expected:?}")) }

@@ -93,6 +93,8 @@ class Testbed(Cluster):
 
     def brick_states(self) -> dict[str, str]:
         volumes = json.loads(self.volume("status", "--json", check=False) or "[]")
+        if "error" in volumes:
+            return {}
         return {brick["name"]: brick["state"] for volume in volumes for brick in volume["bricks"] if brick["online"]}
 
     def is_in_sync(self) -> bool:

@@ -160,7 +160,6 @@ impl Primary {
     /// `fop` waits for this brick's disk. If a comparison is going to follow, the other disk should read at the same time.
     pub(super) fn prefetch_at_second_brick(&mut self, cx: &mut Cx, fop: &Fop) {
         if matches!(fop, Fop::ReadDir { cookie: 0, plus: true, .. } | Fop::Lookup { .. })
-            && cx.store.seals().is_some()
             && let Some(&peer) = cx.others().first()
         {
             self.confirmer.probe(cx, &mut self.pipeline, peer, fop.clone(), Purpose::Prefetch);
