@@ -16,7 +16,7 @@ from model import Model
 from scenarios import LEVELS, Case
 from specimens import FEATURES
 from targets import SHARED, walk
-from testbed import BLOCK_BYTES, PEER, VICTIM, Testbed, disk, image
+from testbed import BLOCK_BYTES, PEER, VICTIM, Testbed, directory, disk, image
 
 FSCK = {"ext4": ["e2fsck", "-fy"], "xfs": ["xfs_repair", "-f"]}
 COPIES = [VICTIM, PEER]
@@ -118,4 +118,12 @@ def damage_block(program: str, work: Path, saved: Path, case: Case) -> Iterator[
     checks.has_stray_links = (case.part, case.damage) == ("no-fsck", "revert")
     bed.boot(*SERVERS)
     bed.start_volume()
+    bed.settle()
+    if list(bed.brick_states().values()).count("primary") < bed.groups and not os.path.exists(directory(bed.victim)):
+        # The file system has shut down after its brick took the group, and before the other one joined. No file may be lost by that.
+        if bed.status()["verdict"]["state"] == "well":
+            yield Violation(SHARED, "unrepaired", "a group is offline, and status is WELL")
+        print("  a group is recovered from its other brick", flush=True)
+        sources = [brick for group in range(bed.groups) for brick in bed.bricks(group) if brick.startswith(f"{PEER}:")]
+        bed.volume("recover", *(word for brick in sources for word in ["source-brick", brick]), "force")
     yield from checks.run("read")
