@@ -102,11 +102,11 @@ pub(crate) struct Cloner<'a> {
 impl Cloner<'_> {
     /// Creates the volume unless it exists, and returns its capacity.
     pub(crate) fn create(&self, source: &Source<'_>, sizes: &RangeInclusive<u64>) -> Result<u64> {
-        let record = match self.record()? {
-            Some(record) if record.source == source.text() && record.capacity <= *sizes.end() => record,
-            None if !self.client.exists(self.id)? => self.begin(source, *sizes.end())?,
-            _ => return Err(Status::already_exists(format!("{} exists with another source or capacity", self.id.text))),
-        };
+        if self.record()?.is_none() && !self.client.exists(self.id)? {
+            self.begin(source, *sizes.end())?;
+        }
+        let record = self.record()?.filter(|record| record.source == source.text() && record.capacity <= *sizes.end());
+        let record = record.ok_or_else(|| Status::already_exists(format!("{} exists with another source or capacity", self.id.text)))?;
         // In this order, because the job may finish between the two.
         if self.quotas.catalog().unfinished_job(self.id)?.is_none() && !self.client.exists(self.id)? {
             let started = self.start(source);
@@ -143,19 +143,18 @@ impl Cloner<'_> {
         record.map(Some).ok_or_else(|| Status::internal(format!("the source of {} is recorded as {text:?}, not as BYTES ID", self.id.text)))
     }
 
-    /// Checks the source, and stores the record.
-    fn begin(&self, source: &Source<'_>, bytes_max: u64) -> Result<CloneRecord> {
+    /// Checks the source, and stores the record unless there is one.
+    fn begin(&self, source: &Source<'_>, bytes_max: u64) -> Result<()> {
         let capacity = match source {
             Source::Snapshot(id) => catalog::capacity(&self.snapshot(id)?),
             Source::Volume(id) => source_capacity(self.quotas, self.client, id)?,
         };
-        let source = source.text().to_owned();
+        let source = source.text();
         if capacity > bytes_max {
             return Err(Status::out_of_range(format!("{source} has {capacity} bytes, and its copy cannot be smaller")));
         }
         self.quotas.require_snapshots()?;
-        self.client.create_clone_record(self.id, &format!("{capacity} {source}"))?;
-        Ok(CloneRecord { capacity, source })
+        self.client.create_clone_record(self.id, &format!("{capacity} {source}"))
     }
 
     /// Fails with NOT_FOUND if the source was deleted after the record was stored.

@@ -133,13 +133,15 @@ impl Client {
         }
     }
 
+    /// Keeps a record that exists. The last request of a killed driver can take effect after its successor has looked for one.
     pub(crate) fn create_clone_record(&self, id: &VolumeId<'_>, text: &str) -> Result<()> {
-        let made = self.create_parent().and_then(|()| self.0.symlink(text, clone_record_path(id))).and_then(|()| self.sync_dir(PARENT));
+        let create = |()| ignoring(ErrorKind::AlreadyExists, self.0.symlink(text, clone_record_path(id)));
+        let made = self.create_parent().and_then(create).and_then(|()| self.sync_dir(PARENT));
         made.map_err(|e| status(&format!("record the source of {}", id.text), &e))
     }
 
     pub(crate) fn remove_clone_record(&self, id: &VolumeId<'_>) -> Result<()> {
-        let removed = self.0.remove_file(clone_record_path(id)).and_then(|()| self.sync_dir(PARENT));
+        let removed = ignoring(ErrorKind::NotFound, self.0.remove_file(clone_record_path(id))).and_then(|()| self.sync_dir(PARENT));
         removed.map_err(|e| status(&format!("remove the record of the source of {}", id.text), &e))
     }
 
