@@ -128,7 +128,7 @@ fn other_mount(mount: &Mount, plan: &Plan, uses_lock: bool) -> Result<()> {
     mount.fsync(&mut top)
 }
 
-fn check(mount: &Mount, plan: &Plan, (deferred, is_clean): (usize, bool), is_short: bool, uses_lock: bool) -> Result<()> {
+fn check(mount: &Mount, plan: &Plan, (deferred, is_clean): (usize, bool), [is_short, uses_lock, misses_upgrade]: [bool; 3]) -> Result<()> {
     let (dir, mut saved) = (mount.resolve("top")?, String::new());
     for (_, entry) in if_any(mount.walk("lost+found", usize::MAX))?.into_iter().flatten().filter(|(_, entry)| entry.kind == FileKind::File)
     {
@@ -142,8 +142,8 @@ fn check(mount: &Mount, plan: &Plan, (deferred, is_clean): (usize, bool), is_sho
         has_refused_file |= *change == Change::Create && *is_rewritten;
         let is_kept = has_refused_file && *change == Change::Remove && found.is_some();
         require!(!is_rewritten || matches!(found.as_deref(), Some(REWRITTEN | REPLACED)), "a late {change:?} has left {found:?} in {name}");
-        if *change == Change::Remove && found.as_deref() == Some(REPLACED) {
-            // Its file is gone as it was asked, so nothing has to be reported.
+        if misses_upgrade && *change == Change::Remove && found.as_deref() == Some(REPLACED) {
+            // Its file is gone as it was asked, and without fences nothing shows that another mount has removed it.
             continue;
         }
         if !is_short && (*is_rewritten || uses_lock || is_kept) {
@@ -216,5 +216,5 @@ pub async fn play() {
         }
     };
     let (outcome, ()) = join(visit(absent, move |mount| absent_mount(mount, &first, uses_lock, cut_off)), meanwhile).await;
-    visit(other, move |mount| check(mount, &plan, outcome?, is_short, uses_lock)).await.expect("no call may fail");
+    visit(other, move |mount| check(mount, &plan, outcome?, [is_short, uses_lock, misses_upgrade])).await.expect("no call may fail");
 }
