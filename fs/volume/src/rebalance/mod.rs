@@ -81,6 +81,9 @@ const BUSY_POLLS_MAX: u32 = 16;
 #[doc(hidden)]
 pub const UNREADABLE_FILE: &str =
     "damaged files or directories cannot be moved; `brickraft status` names them: restore, confirm or remove them";
+/// The same while a new group cannot get the list of snapshots.
+#[doc(hidden)]
+pub const UNREADABLE_SNAPSHOTS: &str = "a brick cannot read its list of snapshots; `brickraft status` names it: run fsck on its disk";
 /// The same for an object that has lost a name, or has a hard link outside the volume.
 const UNNAMED: &str = "cannot find all names of an object; run `brickraft volume check`";
 
@@ -88,7 +91,7 @@ const UNNAMED: &str = "cannot find all names of an object; run `brickraft volume
 #[doc(hidden)]
 #[must_use]
 pub fn needs_operator(why: &str) -> bool {
-    [UNREADABLE_FILE, UNNAMED].contains(&why)
+    [UNREADABLE_FILE, UNREADABLE_SNAPSHOTS, UNNAMED].contains(&why)
 }
 
 /// Why a mover stops before its end.

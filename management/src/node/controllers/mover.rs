@@ -7,13 +7,13 @@ use super::snapshots::coordinator::Coordinator;
 use super::threads::{Assignment, Threads, assign};
 use crate::node::context::claims::is_claimed;
 use crate::node::context::{Context, Progress, Worker, is_rebalancing};
-use crate::records::VolumeStatus;
+use crate::records::{VolumeRecord, VolumeStatus};
 use anyhow::Result;
 use brickraft_driver::thread;
 use brickraft_vocabulary::fop::Errno;
 use brickraft_volume::maintenance::REST_MAX;
 use brickraft_volume::network::Network;
-use brickraft_volume::rebalance::{Ledger, Trouble, UNREADABLE_FILE, rebalance, run_lane};
+use brickraft_volume::rebalance::{Ledger, Trouble, UNREADABLE_FILE, UNREADABLE_SNAPSHOTS, rebalance, run_lane};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl Worker for Rebalancer {
 
     async fn work(&mut self) -> Result<Progress> {
         let Self(cx, threads, snapshots) = self;
-        let (view, mut wanted, mut progress) = (cx.cluster.view(), BTreeMap::new(), Progress::Idle);
+        let (view, mut wanted, mut blocked, mut progress) = (cx.cluster.view(), BTreeMap::new(), Vec::new(), Progress::Idle);
         for volume in
             view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started && is_rebalancing(volume) && !is_claimed(volume))
         {
@@ -42,11 +42,22 @@ impl Worker for Rebalancer {
             let unfinished = volume.rebalance.iter().flat_map(|r| &r.lanes).filter(|lane| lane.result.is_none());
             let own = unfinished.filter(|lane| server_of(lane.from) == Some(cx.node)).map(|lane| Some((lane.from, lane.to)));
             let plans = cx.cluster.is_leader() && snapshots.has_seeded(volume);
+            let lacks_reason = volume.rebalance.as_ref().is_some_and(|rebalance| rebalance.why.as_deref() != Some(UNREADABLE_SNAPSHOTS));
+            if !plans && lacks_reason && snapshots.has_io_error(volume) {
+                blocked.push(volume.name.clone());
+            }
             wanted.extend(own.chain(plans.then_some(None)).map(|lane| ((volume.name.clone(), lane), ())));
             progress = Progress::Throttled(ACTIVE_INTERVAL);
         }
         // A lane's thread outlives the lane while it holds files open, and the next lane does not wait for that.
         assign(cx, "mover", threads, wanted, move_data);
+        for name in blocked {
+            let give_reason = |volume: &mut VolumeRecord| {
+                volume.rebalance.iter_mut().for_each(|rebalance| rebalance.why = Some(UNREADABLE_SNAPSHOTS.to_owned()));
+                Ok(())
+            };
+            cx.cluster.change_volume(&name, give_reason).await?;
+        }
         Ok(progress)
     }
 }

@@ -14,6 +14,7 @@ use crate::snapshot::{NewSnapshot, STILL_LABELLING, SnapshotRecord, SnapshotStat
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::{now, since, task};
+use brickraft_vocabulary::fop::Errno;
 use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::normalize;
@@ -43,6 +44,8 @@ struct VolumeState {
     seeded: RefCell<BTreeSet<BrickId>>,
     /// Whether the last reconciliation has succeeded.
     is_durable: Cell<bool>,
+    /// The last round has failed because a brick's disk has.
+    has_io_error: Cell<bool>,
     /// While these stay the same, there is nothing to reconcile.
     settled: RefCell<Option<(Vec<Primary>, Arc<Snapshots>)>>,
 }
@@ -65,6 +68,11 @@ impl Coordinator {
             volume.group_numbers().all(|group| volume.groups[group].iter().any(|brick| state.seeded.borrow().contains(brick)))
         };
         volume.format_level() < FormatLevel::V4 || self.volumes.borrow().get(&volume.id).is_some_and(has_all)
+    }
+
+    /// Whether a disk's errors keep the groups of a volume from getting its markers.
+    pub fn has_io_error(&self, volume: &VolumeRecord) -> bool {
+        self.volumes.borrow().get(&volume.id).is_some_and(|state| state.has_io_error.get())
     }
 
     /// Takes a snapshot. This server must be the leader.
@@ -143,7 +151,10 @@ struct VolumeTask {
 impl VolumeTask {
     async fn run(mut self) {
         loop {
-            match Box::pin(self.round()).await {
+            let result = Box::pin(self.round()).await;
+            // A brick's error arrives as text.
+            self.state.has_io_error.set(result.as_ref().is_err_and(|e| format!("{e:#}").contains(&Errno::EIO.to_string())));
+            match result {
                 Ok(true) => continue,
                 Ok(false) => {}
                 Err(e) => self.fail(&e).await,
