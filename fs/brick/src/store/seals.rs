@@ -168,7 +168,7 @@ pub enum SealCall {
     /// index, it gets that back. Answers whether it did.
     Reindex { parent: Gfid, name: Bytes, gfid: Gfid },
     /// A healed copy takes the version in its source's seal, if that is higher and the two seals are otherwise equal.
-    /// A directory whose names still differ takes the lowest version, so that it does not tie. Answers whether the copy is still damaged.
+    /// A copy whose names or attributes still differ takes the lowest version, so that it does not tie. Answers whether the copy is still damaged.
     TakeVersion { gfid: Gfid, source: Seal },
     /// Marks an object as unfinished, at once or when it is created. `version` is that of the copy that it is to become.
     BeginRewrite { gfid: Gfid, version: u64 },

@@ -89,11 +89,12 @@ impl Sealer {
     pub fn take_version(&self, at: At<'_>, source: Seal) -> Res<()> {
         let Some(record @ Record { seal: Some(own), .. }) = Record::read(at)? else { return Ok(()) };
         let has_other_names = own.names.zip(source.names).is_some_and(|(ours, theirs)| ours != theirs);
+        let has_other_attributes = own.digests.zip(source.digests).is_some_and(|(ours, theirs)| ours != theirs);
         let seal = match own.version {
             version if version >= source.version || own.is_unfinished || source.is_unfinished => return Ok(()),
             _ if (own.digests, own.names) == (source.digests, source.names) => source,
-            // The heal has compared only the names that have changed, and the others may be from before a lost write.
-            0 if has_other_names && !source.is_unconfirmed => Seal { version: FIRST_VERSION, ..own },
+            // What the heal has not written, or had compared before, may be from before a lost write.
+            0 if (has_other_names || has_other_attributes) && !source.is_unconfirmed => Seal { version: FIRST_VERSION, ..own },
             _ => return Ok(()),
         };
         self.write(at, &Record { seal: Some(seal), ..record })

@@ -1,7 +1,7 @@
 //! Seals and held objects.
 
 use super::*;
-use crate::store::seals::{Evidence, FIRST_VERSION, NameCheck, Retention, Seal, SealCall, SealReturn, SealStore, Stamp};
+use crate::store::seals::{Digests, Evidence, FIRST_VERSION, NameCheck, Retention, Seal, SealCall, SealReturn, SealStore, Stamp};
 use std::os::unix::fs::PermissionsExt;
 
 fn evidence(b: &mut InDir, gfid: Gfid) -> Evidence {
@@ -158,11 +158,13 @@ fn a_copy_that_has_lost_a_write_stays_behind_through_later_changes() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_healed_directory_whose_names_still_differ_loses_against_a_confirmed_source() {
-    for (difference, is_unconfirmed, expected) in [(0, true, 7), (1, false, FIRST_VERSION), (1, true, 0)] {
+fn a_healed_directory_that_still_differs_loses_against_a_confirmed_source() {
+    let cases = [(0, 0, true, 7), (1, 0, false, FIRST_VERSION), (0, 1, false, FIRST_VERSION), (1, 1, true, 0)];
+    for (names, rights, is_unconfirmed, expected) in cases {
         let mut b = sealed();
         let own = evidence(&mut b, id(1)).recorded();
-        let source = Seal { version: 7, is_unconfirmed, names: own.names.map(|sum| sum ^ difference), ..own };
+        let digests = own.digests.map(|digests| Digests { rights: digests.rights ^ rights, ..digests });
+        let source = Seal { version: 7, is_unconfirmed, names: own.names.map(|sum| sum ^ names), digests, ..own };
         b.store().execute(&SealCall::TakeVersion { gfid: id(1), source }).unwrap();
         let found = evidence(&mut b, id(1));
         assert_eq!((found.is_verified(), found.recorded().version), (true, expected));
