@@ -2,6 +2,7 @@
 
 use crate::clean_stop::stop_and_start;
 use crate::lab::Lab;
+use crate::reported_damage::mode;
 use crate::support::{command, run, text, wait_for};
 use crate::writer::write_durably;
 use rustix::io::Errno;
@@ -116,7 +117,7 @@ fn a_lost_name_that_no_other_copy_had_is_reported_and_its_file_is_kept() {
 }
 
 #[test]
-fn a_file_that_has_lost_its_seal_after_a_chmod_stays_readable_and_is_reported() {
+fn a_file_that_has_lost_its_seal_after_a_chmod_is_reported_and_can_be_confirmed() {
     let mut lab = volume_with(&["file"]);
     // Until a checkpoint the journal lists the file's first write, which the heal cannot tell from one during the outage.
     // A clean stop has cleared the dirty buckets without one, so another change has to show it.
@@ -133,7 +134,11 @@ fn a_file_that_has_lost_its_seal_after_a_chmod_stays_readable_and_is_reported() 
     rustix::fs::removexattr(lab.brick_dir(primary).join("file"), "trusted.brickraft.gfid").expect("remove");
     lab.hosts[1 - primary].start();
     lab.whole();
-    assert!(fs::read(lab.hosts[2].mount("h3", "rep", "mnt").join("file")).expect("read") == OLD);
+    let file = lab.hosts[2].mount("h3", "rep", "mnt").join("file");
+    assert_eq!(mode(&file), Err(Errno::IO));
     let scrub = lab.hosts[2].output(&["volume", "scrub", "rep", "--wait"]);
     assert!(text(&scrub.stderr).contains("attributes or names: /file"), "{scrub:?}");
+    lab.hosts[2].ok(&["volume", "heal", "rep", "split-brain", "source-brick", &lab.hosts[primary].brick_name("brick")]);
+    assert!(mode(&file) == Ok(0o600) && fs::read(&file).expect("read") == OLD);
+    lab.hosts[2].ok(&["volume", "scrub", "rep", "--wait"]);
 }

@@ -1,15 +1,14 @@
 //! `volume status`, `heal` and `scrub`.
 
-use super::snapshot;
 use super::wait::{StuckBricks, until_over};
+use super::{snapshot, split_brain};
 use crate::Context_;
 use crate::mistyped::did_you_mean;
 use crate::print::table;
 use crate::progress::Reading;
 use anyhow::{Result, anyhow, bail};
-use brickraft_fs::replica::{BrickId, Conflict, GroupInfo, HealInfo};
+use brickraft_fs::replica::{BrickId, GroupInfo, HealInfo};
 use brickraft_management::protocol::{Ask, HealReport, VolumeStatusReport};
-use serde_json::Value;
 use std::cell::OnceCell;
 use std::time::Duration;
 
@@ -44,12 +43,8 @@ pub(super) fn heal(c: &Context_, name: &str, words: &[String], wait: bool) -> Re
         ["full"] => Ask::VolumeHeal { name: name.to_owned(), full: true },
         ["info"] | ["info", "summary"] | ["statistics"] | ["statistics", "heal-count"] => Ask::VolumeHealInfo { name: name.to_owned() },
         ["scrub"] => return scrub(c, name, wait),
-        ["info", "split-brain"] => return diverged(c, name),
-        ["split-brain", ..] => {
-            bail!(
-                "volume heal: files are never in split brain. If whole bricks have diverged after a restore: brickraft volume recover {name}"
-            )
-        }
+        ["info", "split-brain"] => return split_brain::list(c, name),
+        ["split-brain", ..] => return split_brain::resolve(c, name, &words[1..]),
         ["enable" | "disable" | "granular-entry-heal", ..] => {
             bail!("volume heal: {}: not configurable: self-heal is always enabled", words.join(" "))
         }
@@ -71,21 +66,6 @@ pub(super) fn heal(c: &Context_, name: &str, words: &[String], wait: bool) -> Re
         _ => {
             format!("Launching heal operation on volume {name} has been successful\n`brickraft volume heal {name} info` shows the progress")
         }
-    });
-    Ok(())
-}
-
-/// Lists the bricks that have diverged. A group has one primary at a time, so only a restore can cause that.
-fn diverged(c: &Context_, name: &str) -> Result<()> {
-    let failed = |e| anyhow!("volume heal: {name}: failed: {e}");
-    // `volume status` refuses a volume that is not started; it has nothing to list.
-    c.ask::<Value>(&Ask::VolumeInfo { name: Some(name.to_owned()) }).map_err(failed)?;
-    let volumes: Vec<VolumeStatusReport> = c.ask(&Ask::VolumeStatus { name: None }).map_err(failed)?;
-    let bricks = volumes.into_iter().filter(|volume| volume.name == name).flat_map(|volume| volume.bricks);
-    let names: Vec<String> = bricks.filter(|brick| brick.conflict == Some(Conflict::Diverged)).map(|brick| brick.name).collect();
-    c.print.show(&names, |names| {
-        let each = names.iter().map(|brick| format!("Brick {brick} has diverged (brickraft volume recover {name})\n"));
-        format!("{}Number of entries in split-brain: {}", each.collect::<String>(), names.len())
     });
     Ok(())
 }

@@ -13,6 +13,7 @@ mod rebalance;
 mod recover;
 mod scrub;
 pub(crate) mod snapshot;
+mod split_brain;
 mod top;
 mod upgrade;
 mod wait;
@@ -152,9 +153,11 @@ pub(crate) enum Volume {
     },
     /// Start self-heal, or show its progress
     #[command(
-        override_usage = "brickraft volume heal NAME [full | info [summary | split-brain] | statistics heal-count | scrub]",
+        override_usage = "brickraft volume heal NAME [full | info [summary | split-brain] | statistics heal-count | scrub]\n       \
+             brickraft volume heal NAME split-brain source-brick HOST:/DIR [PATH]",
         after_help = "Without arguments: heal the entries known to differ (this also happens automatically)\nfull: compare all entries\ninfo: \
-             show the entries left to heal, and the progress\nscrub: verify file contents, like `brickraft volume scrub`"
+             show the entries left to heal, and the progress\nscrub: verify file contents, like `brickraft volume scrub`\n\
+             split-brain: where damage has left attributes or names in doubt, use this brick's copy; without PATH, for all such entries"
     )]
     Heal {
         /// The volume's name

@@ -402,6 +402,12 @@ impl BrickServer {
         self.core(|core| core.transfer_primary(to)) == Some(true) && self.deliver(ReplicaEvent::Timer)
     }
 
+    /// Settles what is in doubt with the copies of `source`. Returns how many objects are left, and the group's epoch.
+    #[doc(hidden)]
+    pub fn choose_source(&self, source: BrickId, path: Option<&str>) -> Option<(usize, u64)> {
+        self.core(|core| Some((core.choose_source(source, path)?, core.group().epoch)))?.filter(|_| self.deliver(ReplicaEvent::Timer))
+    }
+
     /// Leaves the group and tells the mounts, so that they fail over at once, and closes the brick.
     pub async fn stop(&self) {
         let is_late = self.is_open() && !self.step_down().await;

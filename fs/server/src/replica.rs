@@ -118,6 +118,10 @@ pub trait Core: ProjectControl {
     fn snapshots(&mut self) -> Option<SnapshotView<'_>> {
         None
     }
+    #[doc(hidden)]
+    fn choose_source(&mut self, _source: BrickId, _path: Option<&str>) -> Option<usize> {
+        None
+    }
     /// The disk's files.
     fn files(&mut self) -> &mut dyn Files;
 }
@@ -152,6 +156,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn transfer_primary(&mut self, to: BrickId) -> bool {
         Self::transfer_primary(self, to)
+    }
+    fn choose_source(&mut self, source: BrickId, path: Option<&str>) -> Option<usize> {
+        Self::choose_source(self, source, path)
     }
     fn opens(&self) -> u64 {
         Self::opens(self)

@@ -29,6 +29,7 @@ pub mod snapshot_policy;
 #[doc(hidden)]
 pub mod snapshot_report;
 pub mod speaker;
+pub mod split_brain;
 pub mod survey;
 #[doc(hidden)]
 pub mod writer;

@@ -8,6 +8,7 @@ use crate::protocol::Ask;
 use crate::snapshot::SnapshotRequest;
 use crate::snapshot_job::{DiffRequest, JobRequest};
 use crate::snapshot_policy::PolicyRequest;
+use crate::split_brain::SourceRequest;
 use crate::writer::WriterRequest;
 use serde_json::Value;
 
@@ -25,6 +26,7 @@ pub enum Request {
     Snapshot(SnapshotRequest),
     /// Its type belongs to the brick server, on which this crate does not depend.
     BrickSnapshots(Value),
+    Source(SourceRequest),
     Writer(WriterRequest),
 }
 
@@ -42,6 +44,7 @@ impl Request {
                 .or_else(|_| serde_json::from_slice(json).map(|request| Self::Geo(request, attachment.to_vec())))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Pool))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Policy))
+                .or_else(|_| serde_json::from_slice(json).map(Self::Source))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Writer))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Snapshot))
                 .or_else(|e| {

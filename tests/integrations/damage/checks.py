@@ -16,7 +16,7 @@ from typing import Iterator, NamedTuple
 from cluster import VOLUME
 from damages import remove
 from model import Model
-from specimens import UNAVAILABLE, change, describe, differences
+from specimens import change, describe, differences
 from targets import SHARED, objects, walk
 from testbed import MOUNT, VICTIM, Testbed, Unmountable, directory, disk
 
@@ -24,6 +24,7 @@ USES = ["read", "list", "change", "heal", "scrub", "rebalance"]
 AT_FIRST = "at first"
 # From the start of a server to the end of its heal, roughly.
 HEAL_SECONDS = 3
+DEPTH_MAX = 5
 FAR = f"{2:032x}"
 Copy = dict[str, dict[str, object]]
 
@@ -36,6 +37,11 @@ class Violation(NamedTuple):
 
 def is_wrong_data(kind: str, detail: str) -> bool:
     return kind == "wrong" and detail.startswith("data ")
+
+
+def are_wrong_attributes(kind: str, detail: str) -> bool:
+    """Of an object that can be read."""
+    return kind == "wrong" and detail.startswith(("inode ", "attributes "))
 
 
 def read_copy(brick: str) -> Copy:
@@ -75,28 +81,37 @@ class Checks:
         self.has_stray_links = False
         # The damage takes the identity of the only brick in sync.
         self.may_lose_group = False
+        # Two copies without seals are in sync, so the choice of the good one must end all doubt about attributes.
+        self.can_tie = False
 
     def allows_eio(self, owner: str) -> bool:
         # The listing of the root and all snapshots depend on the names in far/, which the specimens share.
         shares_names = bool(self.damaged) and self.model.features.get(owner, SHARED) in (SHARED, "snapshot")
         return not self.is_decidable and (shares_names or bool({owner, SHARED} & self.damaged))
 
+    def allowed_errors(self, owner: str) -> list[int]:
+        # EUCLEAN: the head of a striped file is short. ENOTCONN: the only brick in sync is offline, or else a request has hung.
+        return [errno.EIO, errno.EUCLEAN, *([] if self.can_tie else [errno.ENOTCONN])] if self.allows_eio(owner) else []
+
     def read(self, when: str, skipped: frozenset[str] = frozenset(), reported: frozenset[str] = frozenset(), lists: bool = False) -> Iterator[Violation]:
-        """Where no copy wins, the `reported` specimens may have the primary's attributes and names. Their data must not be wrong."""
+        """Where no copy wins, the `reported` specimens may have the primary's names. Their data and attributes must not be wrong."""
         trees = [it for it in self.model.expected() if it[0] not in skipped | self.unknown]
         is_brick_away = not set(self.bed.copies) <= set(self.bed.servers)
         with self.bed.mounted(), ThreadPoolExecutor(8) as pool:
-            results = [(owner, pool.submit(list, differences(top, tree, self.allows_eio(owner), lists))) for owner, top, tree in trees]
+            results = [(owner, pool.submit(list, differences(top, tree, self.allowed_errors(owner), lists))) for owner, top, tree in trees]
             for owner, result in results:
-                is_excused = self.allows_eio(owner) and owner in reported
-                is_excused |= owner in self.only_copies and all("new.note" in it[1] for it in result.result()) and bool(self.bed.alarms())
-                found = [it for it in result.result() if not is_excused or is_wrong_data(*it)]
+                found = result.result()
                 if self.has_stray_links or (when == AT_FIRST and {owner, SHARED} & self.damaged):
                     # A link count is right only once the file's other directories are repaired.
                     found = [it for it in found if not it[1].startswith("links ")]
-                for kind, detail in found:
+                is_excused = self.allows_eio(owner) and owner in reported
+                is_excused |= owner in self.only_copies and all("new.note" in it[1] for it in found) and bool(self.bed.alarms())
+                # With one copy, a name may lead to another file.
+                strict = [it for it in found if self.good and are_wrong_attributes(*it)]
+                for kind, detail in (it for it in found if not is_excused or is_wrong_data(*it) or it in strict):
                     violation = Violation(owner, kind, f"{when}, {detail}")
-                    if when == AT_FIRST and not is_brick_away and self.allows_eio(owner) and (owner not in self.with_bad_data or not is_wrong_data(kind, detail)):
+                    must_fail = (kind, detail) in strict or (owner in self.with_bad_data and is_wrong_data(kind, detail))
+                    if when == AT_FIRST and not is_brick_away and self.allows_eio(owner) and not must_fail:
                         self.pending.append(violation)
                     else:
                         yield violation
@@ -113,7 +128,7 @@ class Checks:
                     violation = Violation(name, "error", f"a change: {error.strerror}")
                     if self.allows_eio(name) and not self.good and error.errno in (errno.ENOENT, errno.ESTALE):
                         self.pending.append(violation)
-                    elif not (self.allows_eio(name) and error.errno in UNAVAILABLE):
+                    elif error.errno not in self.allowed_errors(name):
                         yield violation
 
     def job(self, command: str, *words: str) -> Iterator[Violation]:
@@ -196,6 +211,18 @@ class Checks:
                 if owner not in reported:
                     yield Violation(owner, "unrepaired", f"{label} {how}")
 
+    def choose_good_copy(self) -> Iterator[Violation]:
+        # What is in doubt below a directory shows only afterwards.
+        for _ in range(DEPTH_MAX):
+            if "of the attributes or names: /" not in str(self.bed.status()):
+                return
+            done = self.bed.attempt("volume", "heal", VOLUME, "split-brain", "source-brick", next(iter(self.good)))
+            if done.returncode:
+                yield Violation(SHARED, "stuck", f"the choice of the good copy fails: {done.stderr}")
+                return
+            yield from self.read("after a choice", reported=self.reported())
+        yield Violation(SHARED, "stuck", "attributes or names stay in doubt after each choice")
+
     def after_use(self, use: str) -> Iterator[Violation]:
         bed = self.bed
         self.boot_absent()
@@ -207,6 +234,11 @@ class Checks:
             bed.settle()
             if not bed.is_in_sync():
                 yield Violation(SHARED, "unrepaired", "damage to single objects keeps a whole brick out of sync")
+        if self.is_decidable:
+            for line in (it for it in bed.alarms() if "no good copy" in it):
+                gfid = next((gfid for gfid in self.model.labels.known if gfid in line), None)
+                owner, label = self.model.labels.of(gfid) if gfid else (next((it for it in self.damaged if it in line), SHARED), "")
+                yield Violation(owner, "unrepaired", f"{label} has a good copy, but: {line}")
         if not self.damaged:
             yield from (Violation(SHARED, "alarm", alarm) for alarm in bed.alarms())
             if self.must_drain:
@@ -217,6 +249,9 @@ class Checks:
         # Otherwise the copies are equal, and one of them speaks for all.
         if reported or not self.good:
             yield from self.read("after a scrub", reported=reported)
+        if self.can_tie:
+            yield from self.choose_good_copy()
+            reported &= self.reported()
         if self.good and SHARED not in reported:
             others = [brick for group in range(bed.groups) for brick in bed.bricks(group) if not brick.startswith(f"{VICTIM}:")]
             bed.volume("remove-brick", "replica", 1, *others, "force", "--no-scrub")
@@ -244,5 +279,7 @@ class Checks:
         except Unmountable:
             if not (self.allows_eio(SHARED) and self.reported()):
                 raise
+            if self.can_tie:
+                yield from self.choose_good_copy()
             return
         yield from self.after_use(use)

@@ -57,7 +57,7 @@ class Writer:
 
     def check(self) -> Iterator[tuple[str, str]]:
         for name, tree in self.synced.items():
-            yield from ((kind, f"{name}: {detail}") for kind, detail in differences(MOUNT / name, tree, allows_eio=False))
+            yield from ((kind, f"{name}: {detail}") for kind, detail in differences(MOUNT / name, tree, allowed=()))
         yield from (("wrong", f"the deleted {name} is back") for name in self.deleted.intersection(os.listdir(MOUNT)))
 
 

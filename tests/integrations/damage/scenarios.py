@@ -226,6 +226,7 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
     checks.with_bad_data = {owner for case, owner in owners.items() if case.part in ("data", "size")}
     checks.with_lost_tree = {owner for case, owner in owners.items() if case.part == "tree"}
     checks.has_stray_links = any(case.feature == SHARED and case[2:] == ("entry", "flip") for case in cases)
+    checks.can_tie = scenario.level < SEALED_LEVEL and scenario.copies == scenario.voters == 2
     checks.may_lose_group = scenario.voters == 1 and any(case[:2] in IDENTITY for case in cases)
     with run.moment():
         targets = run.targets()

@@ -8,7 +8,7 @@ import stat
 import struct
 import subprocess
 from pathlib import Path
-from typing import Callable, Iterator
+from typing import Callable, Container, Iterator
 
 from testbed import HEAD_BYTES
 
@@ -16,8 +16,6 @@ from testbed import HEAD_BYTES
 Tree = dict[tuple[str, str], object]
 # Directories beside the specimens: one in the other replica group, and one with a quota.
 ELSEWHERE, PROJECT = "elsewhere", "project"
-# ENOTCONN: the only brick in sync has lost its identity, and is offline. EUCLEAN: the head of a striped file is short.
-UNAVAILABLE = (errno.EIO, errno.ENOTCONN, errno.EUCLEAN)
 
 
 def write(path: Path, length: int, offset: int = 0) -> None:
@@ -175,16 +173,18 @@ def describe(top: Path, name: str = ".", descends: bool = True) -> Tree:
     return tree
 
 
-def differences(top: Path, expected: Tree, allows_eio: bool, lists: bool = False) -> Iterator[tuple[str, str]]:
+def differences(top: Path, expected: Tree, allowed: Container[int], lists: bool = False) -> Iterator[tuple[str, str]]:
     """Looks up each expected name, children first: a listing must not get the chance to repair it. With `lists` it is the other way round."""
     for name in list(dict.fromkeys(name for name, _ in expected))[:: 1 if lists else -1]:
-        for (_, what), found in describe(top, name, descends=False).items():
+        parts = describe(top, name, descends=False)
+        prefix = "unreadable " if any(isinstance(found, OSError) for found in parts.values()) else ""
+        for (_, what), found in parts.items():
             if isinstance(found, OSError):
-                if not (allows_eio and found.errno in UNAVAILABLE):
+                if found.errno not in allowed:
                     yield "missing" if found.errno == errno.ENOENT else "error", f"{what} of {name}: {found.strerror}"
             elif found != (right := expected.get((name, what))):
                 if isinstance(found, dict) and isinstance(right, dict):
                     found, right = dict(found.items() - right.items()), dict(right.items() - found.items())
                 elif isinstance(found, list) and isinstance(right, list):
                     found, right = sorted({*found} - {*right}), sorted({*right} - {*found})
-                yield "wrong", f"{what} of {name}: {found!s:.50}, not {right!s:.50}"
+                yield "wrong", f"{prefix if what in ('inode', 'attributes') else ''}{what} of {name}: {found!s:.50}, not {right!s:.50}"

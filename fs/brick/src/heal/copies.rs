@@ -13,7 +13,7 @@ use super::task::{Task, Work};
 use super::wire::{self, Side, Wire};
 use super::work::{Lister, has_no_name};
 use crate::checksums::calls::{BlockCall, Report};
-use crate::store::seals::{Evidence, Retention, Seal, SealCall};
+use crate::store::seals::{Digests, Evidence, Retention, Seal, SealCall};
 use brickraft_copy::content::{ContentSum, UNREADABLE};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use brickraft_vocabulary::pointer::{POINTER_ID, Pointer};
@@ -68,6 +68,15 @@ impl Observation {
         self.info.as_ref().map(|info| info.attr.mtime)
     }
 
+    /// Whether the two differ in mode, owner or the extended attributes that a seal would cover. Each host may add labels of its own.
+    pub fn has_other_attributes(&self, other: &Self) -> bool {
+        let rights = |copy: &Self| copy.value().map(|value| value.attributes.0);
+        // A brick of an earlier release has no digests.
+        let xattrs =
+            |copy: &Self| Some(copy.evidence.digests).filter(|digests| *digests != Digests::default()).map(|digests| digests.xattrs);
+        rights(self) != rights(other) || xattrs(self).zip(xattrs(other)).is_some_and(|(ours, theirs)| ours != theirs)
+    }
+
     /// All but the content.
     fn attributes(&self) -> Option<(Value, TimeSpec)> {
         self.value().map(|value| Value { content: (value.content.0, 0), ..value }).zip(self.mtime())
@@ -81,6 +90,11 @@ impl Observation {
     fn is_pointer(&self) -> bool {
         let has_text = |info: &ObjectInfo| info.target.as_deref().and_then(Pointer::parse).is_some();
         self.info.as_ref().is_some_and(|info| (info.attr.uid, info.attr.gid) == (POINTER_ID, POINTER_ID) && has_text(info))
+    }
+
+    /// Whether it is no directory, and its seal is not that of an object with this gfid, kind and link text.
+    pub fn has_wrong_identity(&self) -> bool {
+        !self.is(FileKind::Dir) && self.evidence.recorded().digests.is_some_and(|sealed| sealed.identity != self.evidence.digests.identity)
     }
 
     /// Whether it is a valid copy of an earlier state.
@@ -215,6 +229,11 @@ impl CopyStep {
             }
             seal_as_it_is(&cx, cx.target, gfid, version).await
         })
+    }
+
+    /// Takes the other brick's copy out of its index.
+    pub fn disown(gfid: Gfid, _: Verdict) -> Self {
+        Self::new(Direction::Push, async move |cx: Cx| seals::call(&cx, cx.target, SealCall::Disown { gfid }).await.map(drop))
     }
 
     /// Adds the names that the target's directory lacks, and removes none.

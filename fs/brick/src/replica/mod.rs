@@ -375,6 +375,14 @@ impl<S: Disk> ReplicaCore<S> {
         self.parts.as_primary(|p| p.begin_transfer(&self.cx, to))
     }
 
+    /// Settles the attributes and names that are in doubt with the copies of `source`, or only those of the object that is reported as
+    /// `path`. Returns how many objects are left. `None` unless this is the serving primary and `source` is in sync.
+    #[doc(hidden)]
+    pub fn choose_source(&mut self, source: BrickId, path: Option<&str>) -> Option<usize> {
+        let cx = &mut self.cx;
+        self.parts.as_primary(|p| (p.is_serving() && cx.group.in_sync.contains(&source)).then(|| p.repairs.choose_source(cx, source, path)))
+    }
+
     /// What this brick's disk says at once, if it is the primary and serves: enough to judge rights by, and perhaps a moment ahead of
     /// the other bricks. Damaged objects get no answer until they are repaired.
     pub fn look(&mut self, fop: &Fop) -> Option<FopResult> {

@@ -86,7 +86,12 @@ impl Job {
             // This compares its names with a second brick.
             except(Errno::ENOENT, Box::pin(self.call(Fop::Open { gfid, flags: 0 })).await)?;
         }
-        except(Errno::ENOENT, self.view(|view| view.query(&query)))
+        let found = except(Errno::ENOENT, self.view(|view| view.query(&query)))?;
+        if self.view(|view| Ok(found.as_ref().is_some_and(|reply| view.ends_uncompared_listing(&query, reply))))? {
+            // So does this for a large directory. A repair ends the tenure.
+            Box::pin(self.call(query)).await?;
+        }
+        Ok(found)
     }
 
     /// Has the core compare an object with a second brick before its first use, since this disk may have lost a write of its inode.
@@ -104,6 +109,18 @@ impl Job {
     pub async fn lookup(&self, parent: Gfid, name: Bytes) -> Res<Option<Reply>> {
         let found = self.look(Fop::Lookup { parent, name: name.clone() }).await?;
         self.confirm_lookup(parent, name, found.is_some()).await.map(|()| found)
+    }
+
+    /// The entry of a user's directory that is about to change. Without a seal, a lost name would be saved as absent.
+    pub async fn find_live(&self, parent: Gfid, name: Bytes) -> Res<Option<Reply>> {
+        let lookup = Fop::Lookup { parent, name };
+        let found = self.look(lookup.clone()).await?;
+        if found.is_some() || !self.view(|view| Ok(view.may_have_lost(&lookup) && view.has_unsealed_names(parent)))? {
+            return Ok(found);
+        }
+        // A repair ends the tenure. The answer is `Busy` too if the change's own intent has locked the name, so it is ignored.
+        let _ = Box::pin(self.call(lookup)).await;
+        self.view(|_| Ok(None))
     }
 
     /// The object with this name.

@@ -145,7 +145,7 @@ impl Round {
                 by_object.entry(*gfid).or_default().push(need.clone());
             }
             if let Need::Name(name) = need
-                && let Some(Reply::Attr(behind)) = self.job.look(Fop::Lookup { parent: *gfid, name: name.clone() }).await?
+                && let Some(Reply::Attr(behind)) = self.job.find_live(*gfid, name.clone()).await?
                 && has_versions(behind.gfid)
                 && !self.is_new(behind.gfid).await?
             {

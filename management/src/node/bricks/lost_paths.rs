@@ -27,6 +27,11 @@ impl LostPaths {
         }
     }
 
+    /// The file whose search has found this path.
+    pub fn gfid_of(&self, path: &str) -> Option<Gfid> {
+        self.lock().iter().find(|(_, found)| found.as_deref() == Some(path)).map(|(gfid, _)| *gfid)
+    }
+
     pub fn missing(&self) -> Vec<Gfid> {
         self.lock().iter().filter(|(_, path)| path.is_none()).map(|(gfid, _)| *gfid).collect()
     }

@@ -5,7 +5,7 @@ use super::snapshots::SnapshotCommands;
 use super::survey::host::HostSurveyor;
 use super::{
     groups, health, levels, migration, options, peers, placement, pool, quorum, quota, recover, replace, secure, snapshot_diff,
-    snapshot_jobs, snapshot_policy, survey, usage, volumes, writers,
+    snapshot_jobs, snapshot_policy, split_brain, survey, usage, volumes, writers,
 };
 use crate::level::LevelRequest;
 use crate::migrate::agent_call::{AgentCall, encode_answer};
@@ -21,6 +21,7 @@ use crate::protocol::{Ask, JoinRequest, within_frame};
 use crate::racks::report::report;
 use crate::snapshot_job::{DiffRequest, JobRequest};
 use crate::snapshot_policy::PolicyRequest;
+use crate::split_brain::SourceRequest;
 use crate::survey::Survey;
 use anyhow::{Result, anyhow, bail, ensure};
 use brickraft_brick::replica::AdminRequest;
@@ -82,6 +83,7 @@ impl Commands {
                 Ok(Request::Level(request)) => encode(Box::pin(self.set_level(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Policy(request)) => encode(Box::pin(self.dispatch_policy(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Pool(request)) => encode(Box::pin(self.dispatch_pool(request, caller)).await.map_err(|e| format!("{e:#}"))),
+                Ok(Request::Source(request)) => encode(Box::pin(self.choose_source(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Writer(request)) => {
                     let state = Box::pin(writers::answer(&self.cx, &self.clients, request, caller)).await;
                     encode(state.and_then(value).map_err(|e| format!("{e:#}")))
@@ -160,6 +162,11 @@ impl Commands {
             PoolRequest::SpareRemove { spare } => pool::remove_spare(cx, &spare).await,
             PoolRequest::SpareList => value(report(&cx.cluster.read().await?, &self.survey().await?)),
         }
+    }
+
+    async fn choose_source(&self, request: SourceRequest, caller: &Caller) -> Result<Value> {
+        self.admit(&request.checked_as(), caller).await?;
+        value(split_brain::answer(&self.cx, &self.surveyor.bricks, request).await?)
     }
 
     async fn dispatch_policy(&self, request: PolicyRequest, caller: &Caller) -> Result<Value> {

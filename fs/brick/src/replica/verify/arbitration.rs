@@ -1,6 +1,6 @@
 //! Repairs one locked object: observes its copies on all bricks in sync, asks the [`judge`], and overwrites those that have lost.
 
-use super::undecided::Undecided;
+use super::undecided::{Undecided, is_internal};
 use crate::heal::copies::{CopyStep, Observation};
 use crate::heal::judge::{Candidate, Integrity, Verdict, judge};
 use crate::heal::{Direction, Step};
@@ -10,6 +10,7 @@ use crate::replica::recovery::heal_session::HealSession;
 use crate::replica::{BrickId, Cx, LocalCopy};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use brickraft_vocabulary::snapshot::{MarkerState, layout::is_marker};
+use brickraft_vocabulary::stripe::is_chunk;
 use std::collections::VecDeque;
 
 /// How an arbitration has ended.
@@ -19,8 +20,10 @@ pub enum Outcome {
     Intact,
     /// The copies are right now, or the bricks with wrong ones leave the in-sync set.
     Settled,
-    /// No copy is known to have the right attributes or names. The primary's is served.
+    /// No copy is known to have the right names, or the right attributes where no user sees them. The primary's is served.
     Unverified,
+    /// No copy is known to have the right mode, owner or extended attributes. Its use fails until the operator chooses one.
+    AttributesInDoubt,
     /// Some blocks have no good copy. Their checksums decide which reads fail.
     DataInDoubt,
     /// No copy is known to have the right content, so reads fail.
@@ -47,13 +50,17 @@ pub struct Arbitration {
     /// In the same order.
     copies: Vec<Observation>,
     reads_data: bool,
-    /// A user has confirmed its attributes and names.
-    is_acknowledged: bool,
+    /// The index of the copy whose attributes and names the operator has chosen.
+    chosen: Option<usize>,
+    /// The chosen copy has been sealed as it is.
+    has_accepted: bool,
     /// This brick's copy is a pointer that leads nowhere.
     is_dangling: bool,
     has_merged: bool,
     /// It has begun to change this brick's copy.
     pub has_pulled: bool,
+    /// The sums of this brick's names in a directory, at the start and at the end.
+    own_names: (Option<u64>, Option<u64>),
     actions: VecDeque<Action>,
     pub running: Option<(HealSession<CopyStep>, Option<BrickId>)>,
     /// What holds once the actions are done.
@@ -63,17 +70,18 @@ pub struct Arbitration {
 impl Arbitration {
     /// `reads_data`: the data may differ although sizes and times agree.
     pub fn new(cx: &Cx, gfid: Gfid, reads_data: bool, known: &Undecided) -> Self {
-        let (is_acknowledged, is_dangling) = (known.is_acknowledged(gfid), known.is_dangling(gfid));
         let (bricks, (copies, actions)) = ([vec![cx.brick], cx.others()].concat(), Default::default());
         let mut arbitration = Self {
             gfid,
+            chosen: bricks.iter().position(|brick| known.chosen(gfid) == Some(*brick)),
             bricks,
             copies,
             reads_data,
-            is_acknowledged,
-            is_dangling,
+            has_accepted: false,
+            is_dangling: known.is_dangling(gfid),
             has_merged: false,
             has_pulled: false,
+            own_names: (None, None),
             actions,
             running: None,
             outcome: None,
@@ -129,6 +137,11 @@ impl Arbitration {
         Step::More
     }
 
+    /// Whether this brick's directory has got other names.
+    pub fn has_changed_names(&self) -> bool {
+        self.own_names.0 != self.own_names.1
+    }
+
     fn all_have_the_same<T: PartialEq>(&self, part: impl Fn(&Observation) -> T) -> bool {
         self.copies.iter().all(|copy| part(copy) == part(&self.copies[0]))
     }
@@ -136,6 +149,7 @@ impl Arbitration {
     /// `None`: the copies are observed again.
     fn plan(&mut self, cx: &mut Cx) -> Option<Outcome> {
         self.copies[0].has_errors |= self.is_dangling;
+        self.own_names = (self.own_names.0.or(self.copies[0].evidence.names), self.copies[0].evidence.names);
         let may_differ = !self.all_have_the_same(|copy| copy.info.as_ref().map(|info| (info.attr.size, info.attr.mtime)));
         if may_differ && self.copies.iter().any(|copy| copy.is(FileKind::File)) && !std::mem::replace(&mut self.reads_data, true) {
             self.observe();
@@ -155,11 +169,28 @@ impl Arbitration {
             self.carry_out(cx, timed.unwrap_or(verdict));
             return Some(if self.actions.is_empty() { Outcome::Intact } else { Outcome::Settled });
         }
+        // Unless nothing says that it is this object: a damaged name in the index makes a gfid up.
+        let is_misindexed = |copy: &Observation| if copy.info.is_some() { copy.has_wrong_identity() } else { !copy.is_damaged() };
+        if let Some(verdict) = judge(&candidates).filter(|_| self.copies.iter().all(is_misindexed)) {
+            self.hold_misindexed(cx, verdict);
+            return Some(Outcome::Settled);
+        }
         self.plan_without_winner(cx)
+    }
+
+    /// Takes the copies out of the index, after saving those that are files.
+    fn hold_misindexed(&mut self, cx: &mut Cx, verdict: Verdict) {
+        let (gfid, path) = (self.gfid, format!("<gfid:{}> (no other brick has it)", self.gfid));
+        for (copy, &peer) in self.copies.iter().zip(&self.bricks).filter(|(copy, _)| copy.info.is_some()) {
+            cx.note_damage(format!("{path} is damaged on brick {peer:016x}; putting it aside"));
+            let save = copy.is(FileKind::File).then(|| Action { peer, step: CopyStep::save(gfid, path.clone(), true), changes: None });
+            self.actions.extend(save.into_iter().chain([Action { peer, step: CopyStep::disown(gfid, verdict), changes: Some(peer) }]));
+        }
     }
 
     fn carry_out(&mut self, cx: &mut Cx, verdict: Verdict) {
         let (gfid, winner, source) = (self.gfid, &self.copies[verdict.winner()], self.bricks[verdict.winner()]);
+        self.own_names.1 = winner.evidence.names;
         // The other bricks get their copies from this one, so it goes first.
         for (index, (copy, &brick)) in self.copies.iter().zip(&self.bricks).enumerate() {
             let is_damaged = copy.is_damaged() || (copy.has_foreign_names && !winner.has_foreign_names);
@@ -189,7 +220,7 @@ impl Arbitration {
         }
     }
 
-    fn plan_without_winner(&mut self, cx: &Cx) -> Option<Outcome> {
+    fn plan_without_winner(&mut self, cx: &mut Cx) -> Option<Outcome> {
         let (gfid, own) = (self.gfid, &self.copies[0]);
         let read_alike = self.copies.iter().all(|copy| copy.value().zip(own.value()).is_some_and(|(a, b)| a.reads_like(&b)))
             && self.all_have_the_same(|copy| copy.evidence.digests.layout);
@@ -230,13 +261,47 @@ impl Arbitration {
             }
             return Some(Outcome::Unreadable);
         }
-        if is_complete && self.is_acknowledged && self.all_have_the_same(Observation::value) && !own.has_errors {
-            if own.evidence.has_wrong_names() {
+        match self.chosen {
+            Some(chosen) => self.plan_choice(cx, chosen),
+            None => Some(self.doubt()),
+        }
+    }
+
+    /// What remains unknown of copies that read alike, or whose bad blocks fail by themselves.
+    fn doubt(&self) -> Outcome {
+        let own = &self.copies[0];
+        let is_credible =
+            |copy: &Observation| copy.info.is_some() && !copy.evidence.has_wrong_attributes() && !copy.evidence.has_lost_write;
+        let is_disputed = self.copies.iter().any(|copy| is_credible(copy) && copy.has_other_attributes(own));
+        // A copy with bad blocks cannot replace another, so a choice could not end the doubt.
+        let can_choose = !own.has_errors || !self.copies.iter().any(|copy| copy.has_other_attributes(own));
+        if (is_disputed || !is_credible(own)) && can_choose && !is_internal(self.gfid) && !is_chunk(self.gfid) {
+            Outcome::AttributesInDoubt
+        } else if own.has_errors {
+            Outcome::DataInDoubt
+        } else {
+            Outcome::Unverified
+        }
+    }
+
+    /// Seals the chosen copy and its equals as they are, and then has it replace the others.
+    fn plan_choice(&mut self, cx: &mut Cx, chosen: usize) -> Option<Outcome> {
+        let gfid = self.gfid;
+        if self.copies[chosen].evidence.is_damaged() && !std::mem::replace(&mut self.has_accepted, true) {
+            if self.copies[0].evidence.has_wrong_names() {
                 self.actions.push_back(Action { peer: cx.brick, step: CopyStep::hold_nameless(gfid), changes: None });
             }
-            self.actions.extend(self.bricks.iter().map(|&peer| Action { peer, step: CopyStep::accept(gfid), changes: None }));
-            return Some(Outcome::Settled);
+            let equals = self.copies.iter().zip(&self.bricks).filter(|(copy, _)| copy.value() == self.copies[chosen].value());
+            self.actions.extend(equals.map(|(_, &peer)| Action { peer, step: CopyStep::accept(gfid), changes: None }));
+            self.observe();
+            return None;
         }
-        Some(if own.has_errors { Outcome::DataInDoubt } else { Outcome::Unverified })
+        let candidate = |(index, copy): (usize, &Observation)| match copy.candidate(copy.value()) {
+            candidate if index == chosen && copy.info.is_some() => candidate,
+            candidate => Candidate { integrity: Integrity::Damaged, ..candidate },
+        };
+        let Some(verdict) = judge(&self.copies.iter().enumerate().map(candidate).collect::<Vec<_>>()) else { return Some(self.doubt()) };
+        self.carry_out(cx, verdict);
+        Some(Outcome::Settled)
     }
 }

@@ -63,12 +63,8 @@ pub enum Asked {
 
 /// How a request continues after its probe.
 pub enum Resume {
-    /// It runs without another probe.
-    Confirmed(ClientRequest),
-    /// The same after the comparison of a first use.
-    Compared(ClientRequest),
-    /// The probe by name was inconclusive, so it starts over.
-    Unconfirmed(ClientRequest),
+    /// It runs again, without repeating what was asked.
+    Admit(ClientRequest, Asked),
     /// It concerns a striped file that has a name only on the other brick.
     NamedElsewhere(ClientRequest, Gfid),
 }
@@ -154,7 +150,7 @@ impl Confirmer {
         let (Some(of), Some(probe)) = (second, probe_of(&r.fop)) else { return false };
         let mine = cx.store.query(&probe);
         let lookup = self.hints.take_lookup(&r.fop);
-        let names = FirstUse::of_names(cx, &r.fop, lookup.as_ref());
+        let names = FirstUse::of_names(cx, &mut self.compared, &r.fop, lookup.as_ref());
         let purpose = Purpose::Confirm { request: r.clone(), mine, by_name: lookup.is_some(), names };
         self.probe(cx, pipeline, of, lookup.unwrap_or(probe), purpose);
         true
@@ -204,7 +200,7 @@ impl Confirmer {
         }
         match probe.purpose {
             Purpose::Prefetch => {}
-            Purpose::FirstUse { request, .. } => return Some(Resume::Compared(request)),
+            Purpose::FirstUse { request, .. } => return Some(Resume::Admit(request, Asked::Objects)),
             Purpose::Repair => repairs.on_probe_reply(theirs),
             Purpose::FreeSpace { request, least, left } => {
                 let bytes = |s: &StatFs| u128::from(s.bavail) * u128::from(s.frsize);
@@ -217,7 +213,7 @@ impl Confirmer {
             Purpose::Confirm { request, mine, by_name: true, .. } => {
                 let is_unchanged = probe_of(&request.fop).is_some_and(|probe| cx.store.query(&probe) == mine);
                 let agrees = is_unchanged && mine.is_ok() && theirs.is_ok() && agree(&mine, &theirs);
-                return Some(if agrees { Resume::Confirmed(request) } else { Resume::Unconfirmed(request) });
+                return Some(Resume::Admit(request, if agrees { Asked::Answer } else { Asked::Nothing }));
             }
             Purpose::Confirm { request, mine, by_name: false, .. } => {
                 if let (Fop::Stripe { .. }, Ok(Reply::Attr(ours)), Ok(Reply::Attr(theirs))) = (&request.fop, &mine, &theirs)
@@ -228,16 +224,18 @@ impl Confirmer {
                 let (has_changed, agrees) = (cx.store.query(&probe.fop) != mine, agree(&mine, &theirs));
                 // Directories of versions are seldom idle, and a repair compares again under its lock.
                 let is_own_lookup = request.session == 0 && matches!(request.fop, Fop::Lookup { .. });
+                // The other brick answers after the removals that this one had applied, so no change explains an absence here.
+                let is_absent = mine == Err(Errno::ENOENT);
                 let found = mine.as_ref().ok().and_then(Reply::object);
                 let is_same_object = found.is_some() && found == theirs.as_ref().ok().and_then(Reply::object);
                 let is_changing = (is_same_object
                     && found.is_some_and(|gfid| pipeline.is_changing(gfid) || repairs.undecided.contains(gfid)))
-                    || (!is_own_lookup && named_objects(&request.fop).any(|gfid| pipeline.is_changing(gfid)));
+                    || (!is_own_lookup && !is_absent && named_objects(&request.fop).any(|gfid| pipeline.is_changing(gfid)));
                 if (has_changed || !agrees || matches!(theirs, Err(e) if e != Errno::ENOENT)) && !cx.check_intact() {
                     pipeline.busy(cx, &request);
                 } else if agrees || has_changed || is_changing || named_objects(&probe.fop).any(|gfid| repairs.undecided.contains(gfid)) {
                     // An object that is being changed differs for a moment, which is no damage.
-                    return Some(Resume::Confirmed(request));
+                    return Some(Resume::Admit(request, Asked::Answer));
                 } else {
                     repairs.queue_mismatch(cx, pipeline, probe.peer, probe.fop, request);
                 }

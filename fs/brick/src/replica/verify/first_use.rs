@@ -2,7 +2,8 @@
 //! a seal cannot show any damage by itself.
 //!
 //! Afterwards, and for the sealed objects that it has created, a brick notices damage alone: it knows the version of a sealed object, and
-//! the digests of any other. The names of a directory without a seal are compared whenever it is opened or listed.
+//! the digests of any other. The names of a directory without a seal are compared whenever it is opened or listed. Those of a large
+//! one take an arbitration, which delays its changes, so each primary does that once: at the end of its first listing.
 
 use crate::heal::{ENTRIES_MAX, HealCall};
 use crate::replica::Cx;
@@ -10,6 +11,7 @@ use crate::replica::protocol::flight::Op;
 use crate::store::seals::{Digests, Fingerprint, SealStore, name_hash};
 use brickraft_vocabulary::fop::{Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::lru::Lru;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -17,24 +19,43 @@ use serde::{Deserialize, Serialize};
 /// They take up to 9 MiB.
 const COMPARED_MAX: usize = 1 << 16;
 
-/// The objects without a seal that were equal on a second brick: their digests, and the hash of the name that was compared.
-pub struct Compared(Lru<Gfid, (Digests, u64)>);
+/// What is known of the objects without a seal.
+pub struct Compared {
+    /// Those that were equal on a second brick: their digests, and the hash of the name that was compared.
+    equal: Lru<Gfid, (Digests, u64)>,
+    /// The directories that are too large to be listed at once, and whether an arbitration has compared their names.
+    large: Lru<Gfid, bool>,
+}
 
 impl Default for Compared {
     fn default() -> Self {
-        Self(Lru::new(COMPARED_MAX))
+        Self { equal: Lru::new(COMPARED_MAX), large: Lru::new(COMPARED_MAX) }
     }
 }
 
 impl Compared {
     fn contains(&mut self, (dir, name): (Gfid, &[u8]), copy: &Fingerprint) -> bool {
-        self.0.get(copy.gfid).is_some_and(|(digests, entry)| digests == copy.digests && (name.is_empty() || entry == name_hash(name, dir)))
+        self.equal
+            .get(copy.gfid)
+            .is_some_and(|(digests, entry)| digests == copy.digests && (name.is_empty() || entry == name_hash(name, dir)))
+    }
+
+    /// The large directory whose listing ends with this answer, unless its names have been compared.
+    pub fn uncompared_listing(&self, query: &Fop, reply: &Reply) -> Option<Gfid> {
+        let (Fop::ReadDir { gfid, .. }, Reply::Entries { end: true, .. }) = (query, reply) else { return None };
+        (self.large.peek(*gfid) == Some(&false)).then_some(*gfid)
+    }
+
+    pub fn note_arbitrated(&mut self, gfid: Gfid) {
+        if self.large.peek(gfid).is_some() {
+            self.large.put(gfid, true);
+        }
     }
 
     /// Forgets the objects whose attributes or names an operation changes, since the disk may lose that change.
     pub fn note_change(&mut self, op: &Op) {
         let Some(fop) = op.fop().filter(|fop| !matches!(fop, Fop::Write { .. })) else { return };
-        op.touches.iter().filter(|gfid| fop.names().all(|(dir, _)| dir != **gfid)).for_each(|gfid| self.0.remove(*gfid));
+        op.touches.iter().filter(|gfid| fop.names().all(|(dir, _)| dir != **gfid)).for_each(|gfid| self.equal.remove(*gfid));
     }
 }
 
@@ -56,7 +77,8 @@ impl FirstUse {
         mut compared: Option<&mut Compared>,
         wanted: impl Fn(Gfid) -> bool,
     ) -> Option<Self> {
-        let (seals, itself) = (cx.store.seals().filter(|_| cx.group.in_sync.len() > 1)?, &Bytes::new());
+        let may_be_due = cx.group.in_sync.len() > 1 && (compared.is_some() || cx.format_level >= FormatLevel::V5);
+        let (seals, itself) = (cx.store.seals().filter(|_| may_be_due)?, &Bytes::new());
         let (object, first, entries) = match (query, result) {
             (Fop::Lookup { name, .. }, Ok(found)) if name == ".." => (found.object()?, (itself, found.object()?), &[][..]),
             (Fop::Lookup { parent, name }, Ok(found)) => (*parent, (name, found.object()?), &[][..]),
@@ -85,15 +107,20 @@ impl FirstUse {
         Some(Self { object, copies: unconfirmed.collect(), has_names: false }).filter(|found| !found.copies.is_empty())
     }
 
-    /// `None` unless the query opens or lists a small directory without a seal. `lookup` may find it.
-    pub fn of_names(cx: &mut Cx, query: &Fop, lookup: Option<&Fop>) -> Option<Self> {
+    /// `None` unless the query opens or lists a small directory without a seal. A large one is noted. `lookup` may find it.
+    pub fn of_names(cx: &mut Cx, compared: &mut Compared, query: &Fop, lookup: Option<&Fop>) -> Option<Self> {
         let (Fop::ReadDir { gfid, .. } | Fop::Open { gfid, .. } | Fop::Inspect { gfid, query: Inspection::Stat }) = *query else {
             return None;
         };
         let seals = cx.store.seals()?;
         let copy =
             (!seals.is_confirmed(gfid)).then(|| seals.fingerprint(gfid, &[]))?.filter(|copy| copy.content.is_none() && !copy.is_sealed)?;
-        let copy = Fingerprint { content: Some(seals.sum_of_names(gfid)?), ..copy };
+        let Some(names) = seals.sum_of_names(gfid) else {
+            let is_compared = compared.large.get(gfid) == Some(true);
+            compared.large.put(gfid, is_compared);
+            return None;
+        };
+        let copy = Fingerprint { content: Some(names), ..copy };
         let (object, name) = if let Some(Fop::Lookup { parent, name }) = lookup { (*parent, name.clone()) } else { (gfid, Bytes::new()) };
         Some(Self { object, copies: vec![(name, copy)], has_names: true })
     }
@@ -143,7 +170,7 @@ impl FirstUse {
             } else if ours.is_sealed {
                 seals.confirm(ours);
             } else if !differs && !compared.contains((self.object, name), ours) {
-                compared.0.put(ours.gfid, (ours.digests, name_hash(name, self.object)));
+                compared.equal.put(ours.gfid, (ours.digests, name_hash(name, self.object)));
             }
         }
         suspects

@@ -9,7 +9,7 @@ use crate::heal::{Direction, HealItem, HealPlan, Healer, Step, Work, heal_object
 use crate::replica::paths::Names;
 use crate::replica::protocol::{flight::Op, membership::Health, order::Mode::Exclusive, order::Ticket, pipeline::Pipeline, tasks::Task};
 use crate::replica::recovery::heal_session::{HealReply, HealSession, Heals};
-use crate::replica::{BrickId, ClientRequest, Cx, LocalCopy};
+use crate::replica::{BrickId, ClientRequest, Cx, LocalCopy, ReplicaError};
 use crate::touches::named_objects;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FileKind, Fop, FopResult, Gfid, Reply};
@@ -180,6 +180,19 @@ impl Repairs {
         }
     }
 
+    /// Settles the attributes and names in doubt with the copies of `source`, as far as the queue has room. `path` selects one object.
+    /// Returns how many are left, or at least 1 while an earlier choice is being carried out.
+    pub fn choose_source(&mut self, cx: &mut Cx, source: BrickId, path: Option<&str>) -> usize {
+        let objects = self.undecided.choosable(path);
+        for &gfid in &objects {
+            if self.has_room() && !self.is_suspect(gfid) {
+                self.undecided.choose(gfid, source);
+                self.queue_suspects(cx, &[gfid], false, None);
+            }
+        }
+        objects.len().max(self.undecided.has_choices().into())
+    }
+
     /// A failed change may have left the copies different. The primary's wins.
     pub fn queue_undo(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, op: &Op) {
         let Some(&gfid) = op.touches.first() else { return };
@@ -282,6 +295,12 @@ impl Repairs {
                         seals.fingerprint(objects[0], &[]).filter(|_| cx.group.in_sync.len() > 1).inspect(|copy| seals.confirm(copy));
                     }
                     self.undecided.record(cx, objects[0], outcome.unwrap_or(Outcome::Unverified));
+                    probes.compared.note_arbitrated(objects[0]);
+                    // The earlier pages of a listing had the wrong names.
+                    let is_late = |r: &mut ClientRequest| matches!(r.fop, Fop::ReadDir { gfid, cookie: 1.., .. } if gfid == objects[0]);
+                    if let Some(request) = job.request.take_if(|r| arbitration.has_changed_names() && is_late(r)) {
+                        cx.refuse(&request, ReplicaError::Errno(Errno::EIO));
+                    }
                 }
                 Step::More => {
                     *began = cx.now;

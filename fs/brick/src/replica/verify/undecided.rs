@@ -1,15 +1,16 @@
 //! The objects of which no copy in sync is known to be right. They are judged again by the next scrub, or when the bricks change.
 
 use super::arbitration::Outcome;
-use crate::replica::Cx;
 use crate::replica::paths::paths;
+use crate::replica::{BrickId, Cx};
 use crate::store::NO_GOOD_COPY;
 use crate::store::no_good_copy::{IN_SYNC, OF_METADATA, ON_FULL_DISK};
 use crate::touches::named_objects;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Fop, FopResult, Gfid, Reply, SetAttr};
+use brickraft_vocabulary::fop::{Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::pointer::parse_far_name;
+use brickraft_vocabulary::snapshot::layout::is_hidden;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -30,6 +31,11 @@ pub fn report_unnamed(count: usize) -> Option<String> {
         .then(|| format!("{NO_GOOD_COPY}: {} more, which are named as the others are removed or repaired", count - NAMED_MAX))
 }
 
+/// Whether it is one of the group's own directories, or a part of a snapshot's versions.
+pub fn is_internal(gfid: Gfid) -> bool {
+    gfid.is_per_group() || is_hidden(gfid)
+}
+
 /// A name in `FAR` contains its object's gfid. So the loss of another one need not fail all subtrees of the group.
 fn is_self_evident(parent: Gfid, name: &[u8], found: &FopResult) -> bool {
     parent == Gfid::FAR && parse_far_name(name).is_some_and(|(gfid, _)| found.as_ref().ok().and_then(Reply::object) == Some(gfid))
@@ -47,8 +53,8 @@ pub struct Undecided {
     named: BTreeMap<Gfid, String>,
     named_at: Time,
     intact: BTreeMap<Gfid, Time>,
-    /// Objects in doubt whose mode or owner a user has set since. They count as right from their next arbitration on.
-    acknowledged: BTreeSet<Gfid>,
+    /// The brick whose copy the operator has chosen. That holds for the object's next arbitration.
+    chosen: BTreeMap<Gfid, BrickId>,
     /// Pointers in doubt whose copy on this brick leads nowhere.
     dangling: BTreeSet<Gfid>,
 }
@@ -59,9 +65,9 @@ impl Undecided {
             *self = Self::default();
         }
         self.intact.extend((outcome == Outcome::Intact).then_some((gfid, cx.now)));
+        self.chosen.remove(&gfid);
         if matches!(outcome, Outcome::Intact | Outcome::Settled) {
             self.objects.remove(&gfid);
-            self.acknowledged.remove(&gfid);
             self.dangling.remove(&gfid);
         } else if self.objects.insert(gfid, outcome).is_none() && self.named.len() < NAMED_MAX {
             let path = paths(cx, &[gfid]).concat();
@@ -92,17 +98,34 @@ impl Undecided {
 
     /// Has all of them judged again.
     pub fn reset(&mut self) {
-        *self = Self { acknowledged: std::mem::take(&mut self.acknowledged), ..Self::default() };
+        *self = Self { chosen: std::mem::take(&mut self.chosen), ..Self::default() };
     }
 
-    pub fn note_change(&mut self, fop: &Fop) {
-        if let Fop::SetAttr { gfid, set: SetAttr { mode: Some(_), .. } | SetAttr { uid: Some(_), .. } } = *fop {
-            self.acknowledged.extend((self.objects.get(&gfid) == Some(&Outcome::Unverified)).then_some(gfid));
-        }
+    /// `volume check --repair` has dealt with the names that `FAR` has lost.
+    pub fn confirm_far(&mut self, cx: &Cx) {
+        self.chosen.extend((self.objects.get(&Gfid::FAR) == Some(&Outcome::Unverified)).then_some((Gfid::FAR, cx.brick)));
     }
 
-    pub fn is_acknowledged(&self, gfid: Gfid) -> bool {
-        self.acknowledged.contains(&gfid)
+    /// The objects whose attributes or names the operator may choose, or only the one that is reported as `path`.
+    pub fn choosable(&self, path: Option<&str>) -> Vec<Gfid> {
+        let is_meant = |gfid: &Gfid| {
+            path.is_none_or(|path| self.named.get(gfid).is_some_and(|named| named == path) || path == format!("<gfid:{gfid}>"))
+        };
+        let in_doubt = self.objects.iter().filter(|(_, outcome)| matches!(outcome, Outcome::Unverified | Outcome::AttributesInDoubt));
+        in_doubt.map(|(gfid, _)| *gfid).filter(|gfid| !is_internal(*gfid) && is_meant(gfid)).collect()
+    }
+
+    pub fn choose(&mut self, gfid: Gfid, source: BrickId) {
+        self.chosen.insert(gfid, source);
+    }
+
+    pub fn chosen(&self, gfid: Gfid) -> Option<BrickId> {
+        self.chosen.get(&gfid).copied()
+    }
+
+    /// Whether a choice of the operator is still to be carried out.
+    pub fn has_choices(&self) -> bool {
+        self.chosen.keys().any(|gfid| !is_internal(*gfid))
     }
 
     /// A mount removes a pointer because it leads nowhere. Returns whether that is new evidence against one of several copies.
@@ -126,8 +149,8 @@ impl Undecided {
         !self.contains(gfid) && !self.intact.contains_key(&gfid)
     }
 
-    fn awaits_copy(&self, gfid: Gfid) -> bool {
-        self.objects.get(&gfid) == Some(&Outcome::AwaitsCopy)
+    fn hides_attributes(&self, gfid: Gfid) -> bool {
+        matches!(self.objects.get(&gfid), Some(Outcome::AwaitsCopy | Outcome::AttributesInDoubt))
     }
 
     /// Whether a brick that is away may have the right attributes or names.
@@ -140,7 +163,9 @@ impl Undecided {
         match *fop {
             _ if self.objects.is_empty() => false,
             Fop::Release { .. } | Fop::Fsync { .. } => false,
-            _ if named_objects(fop).any(|gfid| self.awaits_copy(gfid)) => true,
+            // A mount may have acknowledged it already.
+            Fop::Write { gfid, .. } | Fop::Append { gfid } if self.objects.get(&gfid) == Some(&Outcome::AttributesInDoubt) => false,
+            _ if named_objects(fop).any(|gfid| self.hides_attributes(gfid)) => true,
             // The mover's copy would get a valid seal.
             Fop::Inspect { gfid, query: Inspection::Stat } if self.objects.get(&gfid) == Some(&Outcome::Unverified) => true,
             Fop::Open { gfid, .. }
@@ -164,9 +189,9 @@ impl Undecided {
             _ if self.objects.is_empty() => {}
             (_, found) if self.contains(Gfid::FAR) && is_misnamed(fop, found) => return false,
             (Fop::Lookup { parent, name }, found) if self.awaits_names(*parent) && !is_self_evident(*parent, name, found) => return false,
-            (Fop::Lookup { .. }, Ok(found)) => return !found.object().is_some_and(|gfid| self.awaits_copy(gfid)),
+            (Fop::Lookup { .. }, Ok(found)) => return !found.object().is_some_and(|gfid| self.hides_attributes(gfid)),
             (_, Ok(Reply::Entries { entries, .. })) => {
-                entries.iter_mut().filter(|entry| self.awaits_copy(entry.gfid)).for_each(|entry| entry.attr = None)
+                entries.iter_mut().filter(|entry| self.hides_attributes(entry.gfid)).for_each(|entry| entry.attr = None)
             }
             _ => {}
         }
@@ -175,7 +200,7 @@ impl Undecided {
 
     pub fn reports(&self) -> impl Iterator<Item = String> {
         let named = self.named.iter().map(|(gfid, path)| match self.objects.get(gfid) {
-            Some(Outcome::Unverified) => format!("{NO_GOOD_COPY}{OF_METADATA}: {path}"),
+            Some(Outcome::Unverified | Outcome::AttributesInDoubt) => format!("{NO_GOOD_COPY}{OF_METADATA}: {path}"),
             Some(Outcome::AwaitsCopy | Outcome::AwaitsNames) => format!("{NO_GOOD_COPY}{IN_SYNC}: {path}"),
             Some(Outcome::LacksRoom { .. }) => format!("{NO_GOOD_COPY}{ON_FULL_DISK}: {path}"),
             _ => format!("{NO_GOOD_COPY}: {path}"),

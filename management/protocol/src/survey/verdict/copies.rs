@@ -238,9 +238,11 @@ fn damage(volume: &Volume, group: &Group, good: usize) -> Vec<Finding> {
     let (lost, recent): (Vec<_>, Vec<_>) = recent.into_iter().partition(|line| line.starts_with(NO_GOOD_COPY));
     for line in lost {
         let advice = match line[NO_GOOD_COPY.len()..].split(':').next() {
-            Some(OF_METADATA) => {
-                "Correct its mode, owner, extended attributes and entries, confirm them with chmod or chown, and scrub the volume"
-            }
+            Some(OF_METADATA) => &format!(
+                "Look at its copies in the bricks' directories, and choose one: brickraft volume heal {} split-brain source-brick \
+                 HOST:/DIR PATH",
+                volume.name
+            ),
             Some(IN_SYNC) => "It cannot be used until another brick of its group returns, or is replaced or removed",
             Some(ON_FULL_DISK) => "Another brick has a good one. Free 5% of that disk, and scrub the volume",
             _ => "Reads of its damaged blocks fail. If all bricks are in sync, restore or remove it",

@@ -56,6 +56,11 @@ impl SnapshotView<'_> {
         self.cx.group.in_sync.len() > 1 && self.cx.lacks_seal(dir)
     }
 
+    /// Whether the same query through the core would first compare the names of a large directory.
+    pub fn ends_uncompared_listing(&mut self, query: &Fop, reply: &Reply) -> bool {
+        self.primary.uncompared_listing(self.cx, query, reply).is_some()
+    }
+
     /// Whether a lookup's directory has a seal, but too many names for it to confirm a failed lookup.
     pub fn is_too_large_to_verify(&mut self, lookup: &Fop) -> bool {
         let (Fop::Lookup { parent, .. }, Some(seals)) = (lookup, self.cx.store.seals()) else { return false };

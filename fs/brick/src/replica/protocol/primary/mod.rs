@@ -14,7 +14,7 @@ use crate::replica::recovery::recent::{Ranges, Recent};
 use crate::replica::recovery::restart::RestartWait;
 use crate::replica::recovery::{checkpoint::Checkpoints, heal_session::HealReply, lineage::Lineage, takeover::TakeOver};
 use crate::replica::verify::blocks::{BlockRepairs, SUSPECTS_ID};
-use crate::replica::verify::confirm::{Confirmer, Resume};
+use crate::replica::verify::confirm::{Asked, Confirmer, Resume};
 use crate::replica::verify::known_damage::KnownDamage;
 use crate::replica::verify::repair::{RepairStep, Repairs};
 use crate::replica::verify::scrub::Scrubs;
@@ -163,7 +163,7 @@ impl Primary {
         let mut moved = self.advance_repairs(cx, local) || step != Step::Waiting;
         let are_equal = self.is_serving() && !self.repairs.jobs_left();
         moved |= self.blocks.advance(cx, local, &mut self.pipeline, are_equal);
-        self.blocks.take_finished().into_iter().for_each(|request| self.resume(cx, Resume::Confirmed(request)));
+        self.blocks.take_finished().into_iter().for_each(|request| self.resume(cx, Resume::Admit(request, Asked::Answer)));
         let is_drained = self.is_drained(cx);
         // A heal would copy half-made objects, and no later round would know of them.
         moved |= !self.repairs.is_pulling() && self.joins.advance(cx, local, &mut self.pipeline, &mut self.scrubs, is_drained);
@@ -203,7 +203,7 @@ impl Primary {
             Some(RepairStep::Finished(Some(request))) if changes(&request.fop) && self.guards.snapshots.is_active(cx) => {
                 self.pipeline.busy(cx, &request)
             }
-            Some(RepairStep::Finished(Some(request))) => self.resume(cx, Resume::Confirmed(*request)),
+            Some(RepairStep::Finished(Some(request))) => self.resume(cx, Resume::Admit(*request, Asked::Answer)),
             step => return step.is_some(),
         }
         true

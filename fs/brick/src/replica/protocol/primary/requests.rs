@@ -17,7 +17,7 @@ use crate::replica::{ClientRequest, Cx, LocalCopy, RepOp, ReplicaError};
 use crate::store::{DataDone, DataOp};
 use crate::touches::{is_change, named_objects};
 use brickraft_driver::mutation::Mutation;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::gate::MOVER_TIME;
 use brickraft_vocabulary::inspection::Inspection;
 use bytes::Bytes;
@@ -73,10 +73,8 @@ impl Primary {
 
     pub(super) fn resume(&mut self, cx: &mut Cx, next: Resume) {
         match next {
-            Resume::Confirmed(r) if self.is_frozen() && is_change(&r.fop) => self.pipeline.busy(cx, &r),
-            Resume::Confirmed(r) => self.admit(cx, r, Asked::Answer),
-            Resume::Compared(r) => self.admit(cx, r, Asked::Objects),
-            Resume::Unconfirmed(r) => self.admit(cx, r, Asked::Nothing),
+            Resume::Admit(r, _) if self.is_frozen() && is_change(&r.fop) => self.pipeline.busy(cx, &r),
+            Resume::Admit(r, asked) => self.admit(cx, r, asked),
             Resume::NamedElsewhere(r, gfid) if self.scrubs.has_searched_name(gfid) => self.admit(cx, r, Asked::Answer),
             Resume::NamedElsewhere(r, _) => self.pipeline.busy(cx, &r),
         }
@@ -159,8 +157,8 @@ impl Primary {
             return if retry == Retry::MayRepeat { self.answer_unapplied(cx, &r, Err(Errno::EIO)) } else { self.pipeline.busy(cx, &r) };
         }
         // A name that `FAR` has lost may be that of a bucket's versions.
-        if !(matches!(r.fop, Fop::SetAttr { gfid: Gfid::FAR, .. }) && self.guards.snapshots.is_active(cx)) {
-            self.repairs.undecided.note_change(&r.fop);
+        if matches!(r.fop, Fop::SetAttr { gfid: Gfid::FAR, set: SetAttr { mode: Some(_), .. } }) && !self.guards.snapshots.is_active(cx) {
+            self.repairs.undecided.confirm_far(cx);
         }
         let admission = self.guards.admit(cx, &mut self.pipeline, &mut r, &behind);
         self.launch_prepared(cx, local);
@@ -395,6 +393,7 @@ impl Primary {
         let checks_names = is_unconfirmed && matches!(r.fop, Fop::Lookup { .. });
         let mut broken = broken_entries(cx, &r.fop, checks_names);
         broken.extend((broken.is_empty() && cx.group.in_sync.len() == 1 && is_misnamed(&r.fop, &result)).then_some(Gfid::FAR));
+        broken.extend(result.as_ref().ok().and_then(|reply| self.uncompared_listing(cx, &r.fop, reply)));
         if self.repairs_first(cx, &r, broken) || self.compares_first(cx, &r, &result, asked) {
             return cx.order.done(ticket);
         }

@@ -140,6 +140,11 @@ impl Primary {
         name != ".." && !self.confirmer.hints.is_new(*parent) && cx.store.seals().is_some_and(|seals| seals.has_unchecked_names(*parent))
     }
 
+    /// A large directory without a seal whose names must be compared before this answer ends its listing.
+    pub fn uncompared_listing(&self, cx: &mut Cx, query: &Fop, reply: &Reply) -> Option<Gfid> {
+        self.confirmer.compared.uncompared_listing(query, reply).filter(|dir| cx.group.in_sync.len() > 1 && cx.lacks_seal(*dir))
+    }
+
     /// Has a second brick confirm the objects in an answer, if it is their first use. Returns whether it has taken charge of the request.
     pub(super) fn compares_first(&mut self, cx: &mut Cx, r: &ClientRequest, result: &FopResult, asked: Asked) -> bool {
         // What has changed since this request's comparison must not delay it for ever.
