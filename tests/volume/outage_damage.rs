@@ -117,6 +117,29 @@ fn a_lost_name_that_no_other_copy_had_is_reported_and_its_file_is_kept() {
 }
 
 #[test]
+fn a_lost_directory_that_comes_back_without_a_newer_name_is_reported() {
+    let mut lab = Lab::with_volume();
+    let dir = lab.hosts[2].mount("h3", "rep", "mnt").join("dir");
+    fs::create_dir(&dir).and_then(|()| write_durably(&dir.join("old"), &OLD)).expect("write");
+    stop_and_start(&lab, || {});
+    let primary = lab.primary();
+    lab.hosts[1 - primary].kill();
+    lab.hosts[2].mount("h3", "rep", "mnt");
+    write_durably(&dir.join("new"), b"precious").expect("write");
+    lab.hosts[2].unmount("mnt");
+    fs::remove_dir_all(lab.brick_dir(primary).join("dir")).expect("remove");
+    lab.hosts[1 - primary].start();
+    lab.whole();
+    lab.hosts[2].mount("h3", "rep", "mnt");
+    assert!(fs::read(dir.join("old")).expect("read") == OLD);
+    let scrub = lab.hosts[2].output(&["volume", "scrub", "rep", "--wait"]);
+    assert!(text(&scrub.stderr).contains("attributes or names: /dir"), "{scrub:?}");
+    lab.hosts[2].ok(&["volume", "heal", "rep", "split-brain", "source-brick", &lab.hosts[primary].brick_name("brick"), "/dir"]);
+    lab.hosts[2].ok(&["volume", "scrub", "rep", "--wait"]);
+    run(command(["grep", "-rq", "precious"]).arg(lab.brick_dir(primary).join(".brickraft/held/permanent")));
+}
+
+#[test]
 fn a_file_that_has_lost_its_seal_after_a_chmod_is_reported_and_can_be_confirmed() {
     let mut lab = volume_with(&["file"]);
     // Until a checkpoint the journal lists the file's first write, which the heal cannot tell from one during the outage.

@@ -103,14 +103,15 @@ pub(super) async fn unpublish_marker(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
     wire::done(cx.tell(HealCall::SetAttr { gfid, attr }).await?)
 }
 
-/// Whether the target's copy of a snapshot's directory may be incomplete. A snapshot takes a missing version for an unchanged object,
-/// so such a directory must not verify. Markers that both bricks lack are restored from the store.
-pub(super) fn may_lack_versions(cx: &Cx, dir: Gfid) -> bool {
-    is_hidden(dir) && !is_marker(dir) && !cx.is_unchanged(dir)
+/// Whether the target's copy of a directory that the source has lost may be incomplete, and so must not verify. For a user's directory
+/// the journal has to show a change. For a snapshot's any doubt suffices, since it takes a missing version for an unchanged object.
+/// Markers that both bricks lack are restored from the store.
+pub(super) fn may_lack_names(cx: &Cx, dir: Gfid) -> bool {
+    (is_hidden(dir) || cx.plan.items.contains_key(&dir)) && !is_marker(dir) && !cx.is_unchanged(dir)
 }
 
 async fn finish_restored(cx: &Cx, dir: Gfid) -> Result<(), Errno> {
-    if may_lack_versions(cx, dir) {
+    if may_lack_names(cx, dir) {
         mark_incomplete(cx, cx.source, dir).await?;
     }
     rewrite::finish(cx, cx.source, dir).await
@@ -143,7 +144,7 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
         if let Some(here) = cx.stat(cx.source, gfid).await? {
             wrong_place = here.place;
         } else {
-            if may_lack_versions(cx, gfid) {
+            if may_lack_names(cx, gfid) {
                 mark_incomplete(cx, cx.target, gfid).await?;
             }
             rewrite::begin(cx, cx.source, gfid).await?;

@@ -4,7 +4,7 @@
 //! repeat: a damaged copy, whose seal is broken last, and a lost end of a file.
 
 use super::cx::Cx;
-use super::loss::{has_missed_write, may_lack_versions};
+use super::loss::{has_missed_write, may_lack_names};
 use super::proof::mark_unreadable;
 use super::seals::{call, inspect};
 use super::wire::Side;
@@ -47,7 +47,7 @@ pub(super) async fn after_healing(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
 pub(super) async fn spare_target(cx: &Cx, gfid: Gfid, unfinished: &Evidence) -> Result<bool, Errno> {
     let is_new = cx.state().unfilled.contains(&gfid);
     let Some(copy) = cx.stat(cx.target, gfid).await?.filter(|_| !is_new) else { return Ok(false) };
-    let is_incomplete = has_missed_write(cx, gfid) || (copy.attr.kind == FileKind::Dir && may_lack_versions(cx, gfid));
+    let is_incomplete = has_missed_write(cx, gfid) || (copy.attr.kind == FileKind::Dir && may_lack_names(cx, gfid));
     let is_older = inspect(cx, cx.target, gfid, false).await?.recorded().version < unfinished.recorded().version;
     if cx.peers.is_target_stale && !cx.absence.is_restart && (is_older || is_incomplete) {
         mark_unreadable(cx, cx.target, gfid).await?;
