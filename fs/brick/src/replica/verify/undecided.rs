@@ -111,7 +111,9 @@ impl Undecided {
         let is_meant = |gfid: &Gfid| {
             path.is_none_or(|path| self.named.get(gfid).is_some_and(|named| named == path) || path == format!("<gfid:{gfid}>"))
         };
-        let in_doubt = self.objects.iter().filter(|(_, outcome)| matches!(outcome, Outcome::Unverified | Outcome::AttributesInDoubt));
+        // A choice that has found no room is not settled either.
+        let is_open = |outcome: &Outcome| matches!(outcome, Outcome::Unverified | Outcome::AttributesInDoubt | Outcome::LacksRoom { .. });
+        let in_doubt = self.objects.iter().filter(|(_, outcome)| is_open(outcome));
         in_doubt.map(|(gfid, _)| *gfid).filter(|gfid| !is_internal(*gfid) && is_meant(gfid)).collect()
     }
 
