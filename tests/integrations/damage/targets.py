@@ -43,7 +43,8 @@ class Entry:
     def replicated(self) -> dict[str, object]:
         """What must be equal in all copies of an object."""
         shared = {name: value for name, value in self.attributes.items() if not name.startswith(("trusted.brickraft.", "trusted.SGI_"))}
-        inode = self.inode.st_mode, self.inode.st_uid, self.inode.st_gid, self.inode.st_rdev
+        # A link's mode has no effect, and cannot be repaired.
+        inode = self.inode.st_mode | (0o7777 if stat.S_ISLNK(self.inode.st_mode) else 0), self.inode.st_uid, self.inode.st_gid, self.inode.st_rdev
         return {"gfid": self.gfid, "inode": inode, "content": None if self.is_directory else hash(self.content), **shared}
 
 

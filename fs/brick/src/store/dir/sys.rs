@@ -394,7 +394,8 @@ pub(super) fn attr(gfid: Gfid, stat: &Stat) -> Attr {
     Attr {
         gfid,
         kind,
-        mode: stat.st_mode & 0o7777,
+        // Only damage gives a link another mode, and no system call could change that back.
+        mode: if kind == FileKind::Symlink { 0o777 } else { stat.st_mode & 0o7777 },
         nlink: if ours { links.saturating_sub(1) } else { links },
         uid: stat.st_uid,
         gid: stat.st_gid,

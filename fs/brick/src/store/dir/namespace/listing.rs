@@ -69,12 +69,28 @@ impl Listing {
 fn read(private: &File, bucket: Bucket) -> Res<Sorted> {
     let dir = open_bucket(private, bucket)?;
     let gfids = || {
-        let all = dir.iter().flat_map(unsorted).chain([Ok(Gfid::ROOT), Ok(Gfid::FAR)]);
-        all.filter(|gfid| !gfid.is_ok_and(|gfid| gfid.bucket() != bucket))
+        let is_foreign = move |gfid: &Gfid| gfid.bucket() != bucket;
+        let indexed = dir.iter().flat_map(move |dir| {
+            unsorted(dir)
+                .inspect(move |gfid| gfid.iter().filter(|gfid| is_foreign(gfid)).for_each(|gfid| remove_misplaced(private, dir, *gfid)))
+        });
+        indexed.chain([Ok(Gfid::ROOT), Ok(Gfid::FAR)]).filter(move |gfid| !gfid.as_ref().is_ok_and(is_foreign))
     };
     let on_disk = || Ok(openat(private, "tmp", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR)?.into());
     // A full or read-only brick must still be listed, so that its files can move away.
     Sorted::collect(gfids(), on_disk).or_else(|_| Sorted::collect(gfids(), || Ok(memfd_create("listing", MemfdFlags::CLOEXEC)?.into())))
+}
+
+/// Removes an entry of another bucket from `dir`, if it is in its own too. It would count as one of the file's names.
+/// fsck leaves such entries when it clones a block that two directories claim.
+fn remove_misplaced(private: &File, dir: &File, gfid: Gfid) {
+    let name = gfid.to_string().into_bytes();
+    if let (Ok(misplaced), Ok(own)) = (sys::stat_at(dir, &name), sys::stat_at(private, &leaf_path(gfid)))
+        && sys::is_same_inode(&misplaced, &own)
+    {
+        // A read-only brick must still be listed.
+        let _ = sys::unlink(dir, &name);
+    }
 }
 
 /// The objects in a directory of the index, in the file system's order.

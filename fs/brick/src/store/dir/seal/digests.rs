@@ -28,7 +28,7 @@ pub fn compute(gfid: Gfid, at: At<'_>, stat: &Stat, reads_xattrs: bool) -> Res<D
         At::Path(dir, path) if attr.kind == FileKind::Symlink => sys::readlink(dir, path)?,
         _ => Vec::new(),
     };
-    let identity = crc(&[&gfid.0, &(stat.st_mode ^ attr.mode).to_le_bytes(), &attr.rdev.to_le_bytes(), &text]);
+    let identity = crc(&[&gfid.0, &(stat.st_mode & !0o7777).to_le_bytes(), &attr.rdev.to_le_bytes(), &text]);
     let rights = crc(&[[attr.mode, attr.uid, attr.gid].map(u32::to_le_bytes).as_flattened()]);
     let mut digests = Digests { identity, rights, xattrs: 0, layout: 0 };
     for name in reads_xattrs.then(|| at.list_xattr()).transpose()?.into_iter().flatten().filter(|name| is_covered(name)) {

@@ -135,6 +135,17 @@ fn an_index_entry_with_a_damaged_name_is_replaced() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_listing_removes_an_index_entry_of_another_bucket_unless_it_is_the_only_one() {
+    let mut b = sealed();
+    let [own, misplaced, only, moved] =
+        [(3, 3), (2, 3), (4, 4), (2, 4)].map(|(bucket, n)| b.path().join(format!(".brickraft/index/00/{bucket:02}/{}", id(n))));
+    std::fs::hard_link(own, misplaced).and_then(|()| std::fs::rename(only, &moved)).unwrap();
+    assert_eq!(b.store().heal_objects(id(2).bucket(), None, 10), Ok(vec![id(2)]));
+    assert_eq!((b.store().heal_stat(id(3)).map(|(attr, _)| attr.nlink), moved.exists()), (Ok(1), true));
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_copy_that_has_lost_a_write_stays_behind_through_later_changes() {
     let mut b = sealed();
     let apply = |b: &mut InDir, seq, key| {
