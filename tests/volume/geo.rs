@@ -223,7 +223,10 @@ fn a_volume_of_the_same_cluster_is_a_target_until_its_session_is_deleted() {
     let file = fs::File::options().write(true).open(host.path(host.brick("copy0")).join("f")).expect("open the brick's file");
     file.write_all_at(b"C", 0).expect("damage it");
     sh(host, "disk/copy0", "chmod 400 g");
-    let said = text(&host.output(&words("volume geo-replication rep verify")).stderr);
+    let verify = || text(&host.output(&words("volume geo-replication rep verify")).stderr);
+    assert!(verify().contains("differs from the source"));
+    host.ok(&["volume", "heal", "copy", "split-brain", "source-brick", &host.brick_name("copy0")]);
+    let said = verify();
     assert!(said.contains("/f: the contents") && said.contains("/g: the attributes differ"), "{said}");
 
     geo(host, "rep delete");

@@ -96,6 +96,7 @@ fn modes_that_tie_are_an_error_until_the_operator_chooses_a_copy() {
     chmod(&lab.brick_dir(damaged), 0o777);
     let modes = |dir: &Path| names.map(|name| mode(&dir.join(name)));
     assert_eq!(modes(&host.mount("h3", "rep", "mnt")), [Err(Errno::IO); 3]);
+    assert_eq!(fs::read_dir(&mount).and_then(Iterator::collect::<Result<Vec<_>, _>>).expect("list").len(), 3);
     let listed = host.ok(&["volume", "heal", "rep", "info", "split-brain"]);
     assert!(listed.contains("/second\n") && listed.contains("split-brain: 3"), "{listed}");
     wait_until("status advises a choice", || text(&host.output(&["status"]).stdout).contains("source-brick"));

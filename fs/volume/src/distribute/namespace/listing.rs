@@ -1,6 +1,7 @@
 //! Listings with attributes: a directory's group does not know those of what is at home elsewhere.
 //!
-//! An entry whose home does not answer, or refuses a confined mount, is listed without attributes. One whose object is gone is left out.
+//! An entry whose home does not answer, refuses a confined mount or has a damaged object is listed without attributes.
+//! One whose object is gone is left out.
 
 use super::Namespace;
 use crate::distribute::pointers::At;
@@ -59,10 +60,11 @@ impl<V: Translator> Namespace<V> {
                 entry.attr = match outcome {
                     Ok((Reply::Attr(attr), _)) => Some(attr),
                     // As a lookup, which mends the name, and finds what has moved.
-                    Err(Errno::ENOENT | Errno::EREMCHG) => {
-                        self.look_for(caller, At { parent: dir, name: &entry.name })?.map(|named| named.attr)
-                    }
-                    Err(Errno::EACCES) => continue,
+                    Err(Errno::ENOENT | Errno::EREMCHG) => match self.look_for(caller, At { parent: dir, name: &entry.name }) {
+                        Err(Errno::EIO) => continue,
+                        found => found?.map(|named| named.attr),
+                    },
+                    Err(Errno::EACCES | Errno::EIO) => continue,
                     Ok((other, _)) => return Err(unexpected(&question(dir, entry), &other)),
                     Err(e) => return Err(e),
                 };
