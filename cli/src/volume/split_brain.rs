@@ -2,6 +2,7 @@
 //!
 //! A group has one primary at a time. So only a restore makes bricks diverge, and only damage leaves a file's attributes in doubt.
 
+use super::wait::PAUSE;
 use crate::Context_;
 use anyhow::{Result, anyhow, bail, ensure};
 use brickraft_fs::replica::Conflict;
@@ -13,7 +14,6 @@ use std::time::{Duration, Instant};
 
 /// The command fails if no object is settled for so long.
 const STALL_MAX: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(100);
 
 /// Lists the bricks that have diverged. The text also has the files whose attributes or names are in doubt.
 pub(super) fn list(c: &Context_, name: &str) -> Result<()> {
@@ -58,7 +58,7 @@ fn settle(c: &Context_, name: &str, source: &str, path: Option<String>) -> Resul
     let (mut left, mut progressed) = (first.objects, Instant::now());
     while left > 0 {
         ensure!(progressed.elapsed() < STALL_MAX, "entries that could not be settled: {left}; `brickraft status` names them");
-        std::thread::sleep(POLL);
+        std::thread::sleep(PAUSE);
         let now = request.send(&c.speaker, &c.server)?;
         ensure!(now.epoch == first.epoch, "the replica group has changed meanwhile; scrub the volume, and try again");
         if now.objects < left {

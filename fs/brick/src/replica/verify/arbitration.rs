@@ -169,7 +169,7 @@ impl Arbitration {
             self.carry_out(cx, timed.unwrap_or(verdict));
             return Some(if self.actions.is_empty() { Outcome::Intact } else { Outcome::Settled });
         }
-        // Unless nothing says that it is this object: a damaged name in the index makes a gfid up.
+        // A corrupt index entry yields a gfid that no other brick has, and that its object's seal contradicts.
         let is_misindexed = |copy: &Observation| if copy.info.is_some() { copy.has_wrong_identity() } else { !copy.is_damaged() };
         if let Some(verdict) = judge(&candidates).filter(|_| self.copies.iter().all(is_misindexed)) {
             self.hold_misindexed(cx, verdict);

@@ -68,14 +68,16 @@ impl Listing {
 
 fn read(private: &File, bucket: Bucket) -> Res<Sorted> {
     let dir = open_bucket(private, bucket)?;
-    let gfids = || {
-        let is_foreign = move |gfid: &Gfid| gfid.bucket() != bucket;
-        let indexed = dir.iter().flat_map(move |dir| {
-            unsorted(dir)
-                .inspect(move |gfid| gfid.iter().filter(|gfid| is_foreign(gfid)).for_each(|gfid| remove_misplaced(private, dir, *gfid)))
-        });
-        indexed.chain([Ok(Gfid::ROOT), Ok(Gfid::FAR)]).filter(move |gfid| !gfid.as_ref().is_ok_and(is_foreign))
+    let belongs = |gfid: Gfid| {
+        if gfid.bucket() != bucket
+            && let Some(dir) = &dir
+        {
+            remove_misplaced(private, dir, gfid);
+        }
+        gfid.bucket() == bucket
     };
+    let tops = [Gfid::ROOT, Gfid::FAR].into_iter().filter(|gfid| gfid.bucket() == bucket).map(Ok);
+    let gfids = || dir.iter().flat_map(unsorted).filter(|entry| entry.map_or(true, belongs)).chain(tops.clone());
     let on_disk = || Ok(openat(private, "tmp", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR)?.into());
     // A full or read-only brick must still be listed, so that its files can move away.
     Sorted::collect(gfids(), on_disk).or_else(|_| Sorted::collect(gfids(), || Ok(memfd_create("listing", MemfdFlags::CLOEXEC)?.into())))
