@@ -1,6 +1,7 @@
-//! What each operation touches: the one table that the order on a disk, heals, checkpoints and the checks of answers ask.
+//! The effects of an operation on each object that it names, for the order on a disk, heals, checkpoints and the checks of answers.
 
 use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::internal::effects::{Change, Effects, NameChange, Named};
 
 /// What an operation does to an object that it names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,43 +24,18 @@ pub(crate) enum Touch {
 
 /// The objects that an operation names. What stands behind a name that it takes away or moves is found out when its turn comes.
 pub(crate) fn touches(fop: &Fop) -> impl Iterator<Item = (Gfid, Touch)> + use<> {
-    let one = |gfid: &Gfid, touch| [Some((*gfid, touch)), None];
-    let named = match fop {
-        // Locks are known to the primary alone.
-        Fop::StatFs | Fop::Release { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => [None, None],
-        Fop::Objects { .. } | Fop::Changes { .. } => [None, None],
-        Fop::Lookup { parent: gfid, .. }
-        | Fop::GetAttr { gfid }
-        | Fop::ReadLink { gfid }
-        | Fop::Read { gfid, .. }
-        | Fop::ReadDir { gfid, .. }
-        | Fop::GetXattr { gfid, .. }
-        | Fop::ListXattr { gfid }
-        | Fop::Lseek { gfid, .. }
-        | Fop::Inspect { gfid, .. }
-        | Fop::Open { gfid, .. } => one(gfid, Touch::Look),
-        Fop::Create { parent, gfid, .. }
-        | Fop::MkNod { parent, gfid, .. }
-        | Fop::MkDir { parent, gfid, .. }
-        | Fop::Symlink { parent, gfid, .. }
-        | Fop::Point { parent, gfid, .. } => [Some((*parent, Touch::Names)), Some((*gfid, Touch::Make))],
-        Fop::Link { gfid, parent, .. } => [Some((*parent, Touch::Names)), Some((*gfid, Touch::Attributes))],
-        Fop::Unlink { parent, .. } | Fop::RmDir { parent, .. } | Fop::Leave { parent, .. } => one(parent, Touch::Names),
-        Fop::Rename { parent, new_parent, .. } => [Some((*parent, Touch::Names)), Some((*new_parent, Touch::Names))],
-        Fop::SetAttr { gfid, set } => match set.size {
-            // Below the new size nothing changes; above it, what a later write leaves out is a hole.
-            Some(size) => one(gfid, Touch::Range { start: size, end: u64::MAX }),
-            None => one(gfid, Touch::Attributes),
-        },
-        Fop::Write { gfid, offset } => one(gfid, Touch::Write { offset: *offset }),
-        // Where the end is shows when its turn comes; it is a write then.
-        Fop::Append { gfid } => one(gfid, Touch::Range { start: 0, end: u64::MAX }),
-        Fop::Fallocate { gfid, offset, len, .. } => one(gfid, Touch::Range { start: *offset, end: offset.saturating_add(*len) }),
-        Fop::SetXattr { gfid, .. } | Fop::RemoveXattr { gfid, .. } => one(gfid, Touch::Attributes),
-        Fop::Fsync { gfid, .. } => one(gfid, Touch::Sync),
-        // A change becomes another operation when its turn comes.
-        Fop::Stripe { gfid, op } => one(gfid, if op.is_query() { Touch::Look } else { Touch::Attributes }),
-        Fop::Project { gfid, op } => one(gfid, if op.is_query() { Touch::Look } else { Touch::Attributes }),
+    let one = |gfid, touch| [Some((gfid, touch)), None];
+    let named = match fop.effects() {
+        Effects::None | Effects::Close(_) | Effects::Lock(..) => [None, None],
+        Effects::Lookup((gfid, _)) | Effects::Query(gfid, _) => one(gfid, Touch::Look),
+        Effects::Sync(gfid) => one(gfid, Touch::Sync),
+        Effects::Names(NameChange::Add((parent, _), gfid, named)) => {
+            [Some((parent, Touch::Names)), Some((gfid, if named == Named::Existing { Touch::Attributes } else { Touch::Make }))]
+        }
+        Effects::Names(NameChange::Remove((parent, _), _)) => one(parent, Touch::Names),
+        Effects::Names(NameChange::Move((from, _), (to, _), _)) => [Some((from, Touch::Names)), Some((to, Touch::Names))],
+        Effects::Change(gfid, Change::Write(offset)) => one(gfid, Touch::Write { offset }),
+        Effects::Change(gfid, change) => one(gfid, change.range(0).map_or(Touch::Attributes, |(start, end)| Touch::Range { start, end })),
     };
     named.into_iter().flatten()
 }

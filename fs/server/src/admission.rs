@@ -2,7 +2,7 @@
 //! lives; the brick server applies it to each request.
 
 use crate::applying::Applying;
-use brickraft_brick::replica::{ReplicaError, is_change, names_hidden};
+use brickraft_brick::replica::{ReplicaError, names_hidden};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop};
 use brickraft_vocabulary::project::ProjectId;
@@ -252,11 +252,7 @@ const fn reads_live_tree(fop: &Fop) -> bool {
 
 /// Whether a read-only file system refuses the operation.
 fn needs_write_access(fop: &Fop) -> bool {
-    match fop {
-        Fop::Fsync { .. } => false,
-        Fop::Open { flags, .. } => flags & WRITING != 0,
-        fop => is_change(fop),
-    }
+    fop.effects().is_change() || matches!(fop, Fop::Open { flags, .. } if flags & WRITING != 0)
 }
 
 #[cfg(test)]

@@ -90,7 +90,12 @@ impl GroupCheck<'_, '_> {
             Fop::SetXattr { gfid, name, .. } | Fop::RemoveXattr { gfid, name } if name.starts_with(b"user.") => {
                 self.may(*gfid, WRITE).await
             }
-            _ => Ok(()),
+            // These need no permission, an open file, the ownership, or a privilege. None of that comes from a group.
+            Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::StatFs | Fop::Stripe { .. } => Ok(()),
+            Fop::GetXattr { .. } | Fop::ListXattr { .. } | Fop::SetXattr { .. } | Fop::RemoveXattr { .. } => Ok(()),
+            Fop::Read { .. } | Fop::Lseek { .. } | Fop::Write { .. } | Fop::Append { .. } | Fop::Fallocate { .. } => Ok(()),
+            Fop::Fsync { .. } | Fop::Release { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => Ok(()),
+            Fop::Objects { .. } | Fop::Changes { .. } | Fop::Inspect { .. } | Fop::Project { .. } => Ok(()),
         }
     }
 

@@ -135,14 +135,7 @@ impl ChangeLog {
             };
             changes.push(Change::Name(parent, name.clone(), entry));
         }
-        let object = match *fop {
-            Fop::Write { gfid, offset } => Some((gfid, Some((offset, offset.saturating_add(bytes as u64))))),
-            Fop::Append { gfid } => Some((gfid, Some((0, u64::MAX)))),
-            Fop::Fallocate { gfid, offset, len, .. } => Some((gfid, Some((offset, offset.saturating_add(len))))),
-            Fop::SetAttr { gfid, ref set } => Some((gfid, set.size.map(|size| (size, u64::MAX)))),
-            Fop::SetXattr { gfid, .. } | Fop::RemoveXattr { gfid, .. } => Some((gfid, None)),
-            _ => None,
-        };
+        let object = fop.effects().change().map(|(gfid, change)| (gfid, change.range(bytes as u64)));
         changes.extend(object.filter(|(gfid, _)| self.span.has(gfid.bucket())).map(|(gfid, range)| Change::Object(gfid, range)));
         self.operations.extend((!changes.is_empty()).then_some(changes));
         if self.operations.len() > OPERATIONS_MAX { Err(Errno::ENOSPC) } else { Ok(()) }

@@ -4,6 +4,7 @@
 //! The words are GlusterFS's. Both types are encoded with postcard (FORMAT.md, "brick protocol"): new
 //! variants go to the end.
 
+use crate::internal::effects::{Effects, NameChange, Named};
 use crate::locks::Lock;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -531,31 +532,14 @@ pub enum Fop {
 impl Fop {
     /// The names that it looks up, creates, removes or moves, each with its directory.
     pub fn names(&self) -> impl Iterator<Item = (Gfid, &Bytes)> {
-        let names = match self {
-            Self::Lookup { parent, name }
-            | Self::Create { parent, name, .. }
-            | Self::MkNod { parent, name, .. }
-            | Self::MkDir { parent, name, .. }
-            | Self::Symlink { parent, name, .. }
-            | Self::Link { parent, name, .. }
-            | Self::Unlink { parent, name }
-            | Self::RmDir { parent, name }
-            | Self::Point { parent, name, .. }
-            | Self::Leave { parent, name, .. } => [Some((*parent, name)), None],
-            Self::Rename { parent, name, new_parent, new_name, .. } => [Some((*parent, name)), Some((*new_parent, new_name))],
-            _ => [None, None],
-        };
-        names.into_iter().flatten()
+        self.effects().names()
     }
 
     /// The directory and the gfid of the object that it creates. A pointer is no object.
     #[must_use]
     pub const fn creates(&self) -> Option<(Gfid, Gfid)> {
-        match *self {
-            Self::Create { parent, gfid, .. }
-            | Self::MkNod { parent, gfid, .. }
-            | Self::MkDir { parent, gfid, .. }
-            | Self::Symlink { parent, gfid, .. } => Some((parent, gfid)),
+        match self.effects() {
+            Effects::Names(NameChange::Add((parent, _), gfid, Named::New)) => Some((parent, gfid)),
             _ => None,
         }
     }

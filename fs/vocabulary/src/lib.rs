@@ -31,6 +31,8 @@ pub mod gate;
 pub mod group;
 pub mod inspection;
 pub mod intent;
+#[doc(hidden)]
+pub mod internal;
 pub mod invalidation;
 pub mod journal;
 pub mod key;

@@ -7,6 +7,7 @@
 //! - A mount defers changes only against [`CREDIT`] from the primary. Near a limit it gets none, so the write itself fails.
 
 use crate::fop::{FALLOC_PUNCH_HOLE, Fop, Gfid};
+use crate::internal::effects::Change;
 use crate::project::ProjectId;
 use serde::{Deserialize, Serialize};
 use std::ops::{Add, Sub};
@@ -88,13 +89,15 @@ impl Sub for Usage {
 /// The most that an operation with `bytes` of payload can add, and the object whose project pays.
 #[must_use]
 pub fn growth(fop: &Fop, bytes: usize) -> Option<(Gfid, Usage)> {
-    match *fop {
-        Fop::Write { gfid, .. } | Fop::Append { gfid } => Some((gfid, Usage::bytes(bytes as u64))),
-        Fop::Fallocate { gfid, len, mode, .. } if mode & FALLOC_PUNCH_HOLE == 0 => Some((gfid, Usage::bytes(len))),
-        Fop::SetXattr { gfid, ref name, ref value, .. } => Some((gfid, Usage::bytes((name.len() + value.len()) as u64))),
-        // The byte keeps new files out of a directory that has no space left.
-        _ => fop.creates().map(|(parent, _)| (parent, Usage { bytes: 1, objects: 1 })),
-    }
+    // The byte keeps new files out of a directory that has no space left.
+    let Some((gfid, change)) = fop.effects().change() else { return Some((fop.creates()?.0, Usage { bytes: 1, objects: 1 })) };
+    let bytes = match change {
+        Change::Write(_) | Change::Append => bytes as u64,
+        Change::Allocate { len, mode, .. } => (mode & FALLOC_PUNCH_HOLE == 0).then_some(len)?,
+        Change::Xattr(name, value) => (name.len() + value?.len()) as u64,
+        Change::Attributes(_) | Change::Resize(..) | Change::Layout(_) | Change::Project => return None,
+    };
+    Some((gfid, Usage::bytes(bytes)))
 }
 
 /// What `df` shows of a project: the strictest of its own limits and its ancestors'.

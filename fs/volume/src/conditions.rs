@@ -3,7 +3,6 @@
 //!
 //! The deadline is on the primary's clock, which is read before the locks are confirmed. So it also holds if this host's clock stops.
 
-use crate::about::is_change;
 use crate::view::Route;
 use crate::{Again, Client};
 use brickraft_driver as driver;
@@ -66,7 +65,7 @@ impl Client {
             return Ok(Err(e));
         }
         let (mut conditions, has_sessions) = (Conditions { deadline: None, replay_of: caller.replay_of() }, self.view.has_sessions());
-        if let Some(scope) = caller.lock_scope().filter(|_| operations(message).any(|(fop, _)| is_change(fop))) {
+        if let Some(scope) = caller.lock_scope().filter(|_| operations(message).any(|(fop, _)| fop.effects().is_change())) {
             let reading = if has_sessions { self.read_clock(caller, route)? } else { None };
             let on_server = |until: Instant| reading.map_or(Duration::ZERO, |at| at.shown + until.saturating_duration_since(at.received));
             match self.view.lock_fence().valid_until(caller, scope, reading.map(|reading| reading.received)) {

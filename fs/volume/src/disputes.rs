@@ -5,6 +5,7 @@
 
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, RENAME_NOREPLACE, SetAttr};
+use brickraft_vocabulary::internal::effects::{Change, Effects};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -63,13 +64,10 @@ impl Disputes {
     /// Fails, and ends the dispute, if `fop` would destroy something that is disputed.
     pub(crate) fn check(&self, fop: &Fop) -> Result<(), Errno> {
         let Some(mut table) = self.0.get().map(|table| table.lock().expect("no panic holds it")) else { return Ok(()) };
-        let names: Vec<Name> = match fop {
-            Fop::Rename { .. } | Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. } => {
-                fop.names().map(|(dir, name)| (dir, name.clone())).collect()
-            }
-            Fop::Write { gfid, .. } | Fop::Fallocate { gfid, .. } | Fop::SetAttr { gfid, set: SetAttr { size: Some(_), .. } } => {
-                table.by_object.remove(gfid).into_iter().collect()
-            }
+        let names: Vec<Name> = match fop.effects() {
+            effects if effects.removes_names() => fop.names().map(|(dir, name)| (dir, name.clone())).collect(),
+            Effects::Change(_, Change::Append) => return Ok(()),
+            Effects::Change(gfid, change) if change.range(0).is_some() => table.by_object.remove(&gfid).into_iter().collect(),
             _ => return Ok(()),
         };
         let objects: Vec<Gfid> = names.iter().filter_map(|name| table.by_name.remove(name)).collect();

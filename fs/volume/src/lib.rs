@@ -21,7 +21,6 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "unit tests run on real threads"))]
 
-mod about;
 pub mod apply;
 mod browse;
 mod cache;

@@ -13,6 +13,7 @@ use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::internal::effects::{Change, Effects};
 use brickraft_vocabulary::stripe::{Head, UNIT};
 use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::Through;
@@ -109,13 +110,10 @@ impl ReadAhead {
 
     /// To be called when an operation has ended.
     pub(crate) fn invalidate(&self, fop: &Fop) {
-        if let Fop::Write { gfid, .. }
-        | Fop::Append { gfid }
-        | Fop::Fallocate { gfid, .. }
-        | Fop::SetAttr { gfid, .. }
-        | Fop::Release { gfid } = fop
-        {
-            self.streams().remove(gfid);
+        match fop.effects() {
+            Effects::Change(_, Change::Xattr(..) | Change::Layout(_) | Change::Project) => {}
+            Effects::Change(gfid, _) | Effects::Close(gfid) => drop(self.streams().remove(&gfid)),
+            _ => {}
         }
     }
 

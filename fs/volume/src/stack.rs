@@ -4,7 +4,6 @@ mod redelivery;
 mod resume;
 mod sync;
 
-use crate::about::is_change;
 use crate::browse::{Browser, open_source};
 use crate::distribute::{Distribute, add_space};
 use crate::network::Network;
@@ -114,7 +113,7 @@ impl VolumeClient {
 
     /// A change needs the locks that its process relies on, and must not build on changes that were put aside.
     fn check_changes<'a>(&self, caller: &Caller, mut fops: impl Iterator<Item = &'a Fop> + Clone) -> Result<(), Errno> {
-        if !fops.clone().any(is_change) {
+        if !fops.clone().any(|fop| fop.effects().is_change()) {
             return Ok(());
         }
         self.view.lock_fence().enter(caller)?;

@@ -6,7 +6,8 @@ use super::layout::{REGION_BLOCKS, blocks_of, by_region};
 use crate::store::{SumPart, SumStore};
 use brickraft_driver::mutation::ChecksumMutation;
 use brickraft_vocabulary::checksum::{BLOCK_BYTES, NO_SUM, SUM_OF_ZEROS, ZEROS, block_sum, pieces};
-use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, SetAttr};
+use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid};
+use brickraft_vocabulary::internal::effects::Change;
 use std::ops::Range;
 
 /// The modes of fallocate that move data: collapse and insert.
@@ -35,18 +36,19 @@ pub enum Edit<'a> {
 impl Edit<'_> {
     /// What an operation other than a write does to a file's content.
     pub fn of(fop: &Fop) -> Option<(Gfid, Self)> {
-        match *fop {
-            Fop::SetAttr { gfid, set: SetAttr { size: Some(size), .. } } => Some((gfid, Self::Resize(size))),
-            Fop::Fallocate { gfid, mode, .. } if mode & FALLOC_SHIFTS != 0 => Some((gfid, Self::Unknown)),
-            Fop::Fallocate { gfid, offset, len, mode } if mode != FALLOC_KEEP_SIZE => {
+        let (gfid, change) = fop.effects().change()?;
+        let edit = match change {
+            Change::Resize(size, _) => Self::Resize(size),
+            Change::Allocate { mode, .. } if mode & FALLOC_SHIFTS != 0 => Self::Unknown,
+            Change::Allocate { mode: FALLOC_KEEP_SIZE, .. } => return None,
+            Change::Allocate { offset, len, mode } => {
                 let size_min = if mode & FALLOC_KEEP_SIZE == 0 { offset.saturating_add(len) } else { 0 };
-                Some((
-                    gfid,
-                    Self::Zero { offset, len: if mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE) == 0 { 0 } else { len }, size_min },
-                ))
+                Self::Zero { offset, len: if mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE) == 0 { 0 } else { len }, size_min }
             }
-            _ => None,
-        }
+            Change::Write(_) | Change::Append => return None,
+            Change::Attributes(_) | Change::Xattr(..) | Change::Layout(_) | Change::Project => return None,
+        };
+        Some((gfid, edit))
     }
 
     /// Whether it is safe in a file that has `size` instead of the `recorded` one: it writes the lost end again, or gives it up.

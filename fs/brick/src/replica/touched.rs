@@ -1,6 +1,6 @@
 //! What has to be cleared of other mounts' leases before an operation.
 
-use super::{buckets, is_change};
+use super::buckets;
 use brickraft_vocabulary::fop::{Bucket, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::intent::Intent;
 use brickraft_vocabulary::leases::Touched;
@@ -10,7 +10,7 @@ use rustix::fs::OFlags;
 /// Whether somebody else's lease to read is in an operation's way.
 #[must_use]
 pub fn changes(fop: &Fop) -> bool {
-    is_change(fop) && !matches!(fop, Fop::Fsync { .. })
+    fop.effects().is_change()
 }
 
 /// The buckets that an operation has to do with, those of what stands behind its names too; `look` asks the primary's disk for that, unless

@@ -85,7 +85,7 @@ pub(super) struct ChangeSet {
 
 /// The names that an operation may remove or replace, now or as a later step of its transaction.
 fn removed_names(fop: &Fop) -> Vec<(Gfid, Bytes)> {
-    let removes = matches!(fop, Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. } | Fop::Rename { .. });
+    let removes = fop.effects().removes_names();
     let locked = Intent::recorded_by(fop).and_then(|intent| intent.slot().map(|slot| (slot.parent, slot.name.clone())));
     fop.names().filter(|_| removes).map(|(dir, name)| (dir, name.clone())).chain(locked).filter(|(dir, _)| !dir.is_per_group()).collect()
 }

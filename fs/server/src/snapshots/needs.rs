@@ -1,9 +1,10 @@
 //! What a change destroys, and a cache of what is known to be saved.
 
-use brickraft_brick::replica::{Tenure, changes, named_objects};
+use brickraft_brick::replica::Tenure;
 use brickraft_driver::mutation::SnapshotMutation;
 use brickraft_driver::{now, since};
-use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, Fop, Gfid, SetAttr};
+use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, Fop, Gfid};
+use brickraft_vocabulary::internal::effects::{Change, Effects, NameChange, Named};
 use brickraft_vocabulary::leases::DELIVERY;
 use brickraft_vocabulary::pointer::bucket_of_name;
 use brickraft_vocabulary::snapshot::Cut;
@@ -40,26 +41,34 @@ pub(super) const fn blocks_of(start: u64, end: u64) -> Range<u64> {
 
 /// The needs of an operation, each with its object.
 pub(super) fn needs(fop: &Fop, payload: &[u8]) -> Vec<(Gfid, Need)> {
-    let has_names = fop.names().next().is_some();
-    let need = match *fop {
-        _ if !changes(fop) => return Vec::new(),
-        Fop::Write { offset, .. } => Need::Overwrite(offset, offset.saturating_add(payload.len() as u64)),
-        Fop::SetAttr { set: SetAttr { size: Some(size), .. }, .. } => Need::Discard(size, u64::MAX),
-        Fop::Fallocate { offset, len, mode, .. } if mode & !FALLOC_KEEP_SIZE != 0 => Need::Discard(offset, offset.saturating_add(len)),
-        Fop::Stripe { ref op, .. } => match SizeOp::decode(op, payload) {
-            Some(SizeOp::RollBack { size, .. }) => Need::Discard(size, u64::MAX),
-            _ => Need::Record,
-        },
-        _ => Need::Record,
+    let object = match fop.effects() {
+        Effects::Change(gfid, change) => Some((gfid, need_of(change, payload))),
+        Effects::Names(NameChange::Add(_, gfid, Named::Existing)) => Some((gfid, Need::Record)),
+        Effects::Names(NameChange::Add(..) | NameChange::Remove(..) | NameChange::Move(..)) => None,
+        Effects::None | Effects::Lookup(_) | Effects::Query(..) | Effects::Close(_) | Effects::Lock(..) | Effects::Sync(_) => {
+            return Vec::new();
+        }
     };
-    let object = named_objects(fop).last().filter(|gfid| (!has_names || matches!(fop, Fop::Link { .. })) && has_versions(*gfid));
     // Of a name in `FAR` only the object counts, and a creation there affects none.
     let counts = |(dir, name): &(Gfid, &Bytes)| match *dir {
         Gfid::FAR => fop.creates().is_none() && bucket_of_name(*dir, name).is_some(),
         dir => dir != Gfid::INTENTS,
     };
     let names = fop.names().take(if SnapshotMutation::SkipRenameTarget.is_on() { 1 } else { 2 }).filter(counts);
-    names.map(|(dir, name)| (dir, Need::Name(name.clone()))).chain(object.map(|gfid| (gfid, need))).collect()
+    names.map(|(dir, name)| (dir, Need::Name(name.clone()))).chain(object.filter(|(gfid, _)| has_versions(*gfid))).collect()
+}
+
+fn need_of(change: Change<'_>, payload: &[u8]) -> Need {
+    match change {
+        Change::Write(offset) => Need::Overwrite(offset, offset.saturating_add(payload.len() as u64)),
+        Change::Resize(size, _) => Need::Discard(size, u64::MAX),
+        Change::Allocate { offset, len, mode } if mode & !FALLOC_KEEP_SIZE != 0 => Need::Discard(offset, offset.saturating_add(len)),
+        Change::Layout(op) => match SizeOp::decode(op, payload) {
+            Some(SizeOp::RollBack { size, .. }) => Need::Discard(size, u64::MAX),
+            _ => Need::Record,
+        },
+        Change::Append | Change::Allocate { .. } | Change::Attributes(_) | Change::Xattr(..) | Change::Project => Need::Record,
+    }
 }
 
 /// Whether snapshots can have this object.

@@ -6,6 +6,7 @@
 use super::{Parts, Rights, Scope};
 use crate::fop::{Bucket, Errno, FileKind, Fop, FopResult, Gfid, LockHow, Reply};
 use crate::intent::{Intent, Part};
+use crate::internal::effects::{Change, Effects, NameChange, Named, Query};
 use crate::pointer::parse_far_name;
 use crate::stripe::StripeOp;
 use brickraft_driver::mutation::LeaseMutation;
@@ -83,62 +84,66 @@ impl Footprint {
 
     /// Adds an operation with `len` bytes of data.
     pub fn add(&mut self, fop: &Fop, len: usize, resolve: Resolver<'_>) {
-        let (gfid, rights) = match *fop {
-            Fop::StatFs | Fop::Release { .. } | Fop::KeepLocks { .. } | Fop::Objects { .. } | Fop::Changes { .. } => return,
+        let (gfid, rights) = match fop.effects() {
+            Effects::None | Effects::Close(_) => return,
             // A mount tells a new primary of its open files and locks before it can answer recalls. Two mounts would wait for each other.
-            Fop::Open { flags, .. } if flags == OFlags::PATH.bits() => return,
-            Fop::Lock { how: LockHow::Again, .. } => return,
-            Fop::Lookup { parent, ref name } if name == ".." => (parent, Rights::read(Parts::LINKS)),
-            Fop::Lookup { parent, ref name } => return self.add_query(parent, name, resolve(fop)),
-            Fop::ReadDir { gfid, cookie, bytes, plus } => {
+            Effects::Query(_, Query::Open(flags)) if flags == OFlags::PATH.bits() => return,
+            Effects::Lock(_, LockHow::Again) => return,
+            Effects::Lookup((parent, name)) if name == ".." => (parent, Rights::read(Parts::LINKS)),
+            Effects::Lookup((parent, name)) => return self.add_query(parent, name, resolve(fop)),
+            Effects::Query(gfid, Query::Listing { cookie, bytes, plus }) => {
                 if plus {
                     self.add_query(gfid, &[], resolve(&Fop::ReadDir { gfid, cookie, bytes, plus: false }));
                 }
                 (gfid, Rights::read(Parts::CONTENT))
             }
             // Every deferred change writes the attributes, so these also deliver the other mounts' changes and end their lock delegations.
-            Fop::GetAttr { gfid } | Fop::Open { gfid, .. } | Fop::Fsync { gfid, .. } | Fop::Lock { gfid, .. } => {
+            Effects::Query(gfid, Query::Stat | Query::Open(_)) | Effects::Sync(gfid) | Effects::Lock(gfid, _) => {
                 (gfid, Rights::read(Parts::STAT))
             }
-            Fop::ReadLink { gfid } | Fop::GetXattr { gfid, .. } | Fop::ListXattr { gfid } => (gfid, Rights::read(Parts::PERMISSIONS)),
-            Fop::Project { gfid, op } if op.is_query() => (gfid, Rights::read(Parts::PERMISSIONS)),
-            Fop::Read { gfid, offset, len } => (gfid, read(gfid, offset..offset.saturating_add(len.into()), resolve)),
-            Fop::Lseek { gfid, .. } | Fop::Inspect { gfid, .. } => (gfid, Rights::read(Parts::ALL)),
+            Effects::Query(gfid, Query::Metadata) => (gfid, Rights::read(Parts::PERMISSIONS)),
+            Effects::Query(gfid, Query::Data { offset, len }) => (gfid, read(gfid, offset..offset.saturating_add(len.into()), resolve)),
+            Effects::Query(gfid, Query::Holes | Query::Inspection) => (gfid, Rights::read(Parts::ALL)),
+            Effects::Query(gfid, Query::Layout(op)) | Effects::Change(gfid, Change::Layout(op)) => {
+                (gfid, self.stripe_rights(gfid, op, resolve))
+            }
             // A write without data of its own copies a range.
-            Fop::Write { gfid, offset } => (gfid, write(bytes(offset, if len == 0 { u64::MAX } else { len as u64 }))),
-            Fop::Append { gfid } => (gfid, Rights::new(Parts::STAT, Parts::CONTENT.with(&Parts::ATTRIBUTES).with(&Parts::LAYOUT))),
-            Fop::SetAttr { gfid, ref set } if set.size.is_none() => (gfid, Rights::exclusive(Parts::STAT)),
-            Fop::SetAttr { gfid, .. } | Fop::Fallocate { gfid, .. } => (gfid, Rights::exclusive(Parts::ALL.without(&Parts::LINKS))),
-            Fop::SetXattr { gfid, .. } | Fop::RemoveXattr { gfid, .. } | Fop::Project { gfid, .. } => {
-                (gfid, Rights::exclusive(Parts::STAT))
+            Effects::Change(gfid, Change::Write(offset)) => (gfid, write(bytes(offset, if len == 0 { u64::MAX } else { len as u64 }))),
+            Effects::Change(gfid, Change::Append) => {
+                (gfid, Rights::new(Parts::STAT, Parts::CONTENT.with(&Parts::ATTRIBUTES).with(&Parts::LAYOUT)))
             }
-            Fop::Stripe { gfid, ref op } => (gfid, self.stripe_rights(gfid, op, resolve)),
-            Fop::Create { parent, gfid, .. }
-            | Fop::MkNod { parent, gfid, .. }
-            | Fop::MkDir { parent, gfid, .. }
-            | Fop::Symlink { parent, gfid, .. } => {
-                if parent == Gfid::INTENTS {
-                    return Intent::recorded_by(fop).iter().for_each(|intent| self.add_intent(intent, resolve));
-                }
-                self.change_names(parent);
-                self.created.push((parent, gfid));
-                (gfid, Rights::ALL)
+            Effects::Change(gfid, Change::Attributes(_) | Change::Xattr(..) | Change::Project) => (gfid, Rights::exclusive(Parts::STAT)),
+            Effects::Change(gfid, Change::Resize(..) | Change::Allocate { .. }) => {
+                (gfid, Rights::exclusive(Parts::ALL.without(&Parts::LINKS)))
             }
-            Fop::Point { parent, .. } => return self.change_names(parent),
-            Fop::Link { gfid, parent, .. } => {
-                self.change_names(parent);
-                (gfid, Rights::new(Parts::STAT, Parts::ATTRIBUTES))
-            }
-            // It removes only this object, and the removal of a pointer is never deferred.
-            Fop::Leave { parent, gfid, .. } if self.is_deferred => {
-                self.change_names(parent);
-                (gfid, Rights::ALL)
-            }
-            Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. } | Fop::Rename { .. } => {
-                return fop.names().for_each(|(parent, name)| self.remove_name(parent, name, resolve));
-            }
+            Effects::Names(change) => return self.add_names(fop, change, resolve),
         };
         self.insert(gfid, &rights);
+    }
+
+    fn add_names(&mut self, fop: &Fop, change: NameChange<'_>, resolve: Resolver<'_>) {
+        match change {
+            NameChange::Add((Gfid::INTENTS, _), _, Named::New) => {
+                Intent::recorded_by(fop).iter().for_each(|intent| self.add_intent(intent, resolve));
+            }
+            NameChange::Add((parent, _), gfid, named) => {
+                self.change_names(parent);
+                match named {
+                    Named::New => {
+                        self.created.push((parent, gfid));
+                        self.insert(gfid, &Rights::ALL);
+                    }
+                    Named::Existing => self.insert(gfid, &Rights::new(Parts::STAT, Parts::ATTRIBUTES)),
+                    Named::Pointer(_) => {}
+                }
+            }
+            // It removes only this object, and the removal of a pointer is never deferred.
+            NameChange::Remove((parent, _), Some(gfid)) if self.is_deferred => {
+                self.change_names(parent);
+                self.insert(gfid, &Rights::ALL);
+            }
+            NameChange::Remove(..) | NameChange::Move(..) => fop.names().for_each(|(parent, name)| self.remove_name(parent, name, resolve)),
+        }
     }
 
     /// Adds the objects that a lookup or a listing in `dir` shows. Only a missing name depends on the directory's content.

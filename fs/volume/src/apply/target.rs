@@ -1,7 +1,6 @@
 //! Sends an applier's operations to the groups of its target, and makes them durable.
 
 use super::{ApplyError, Res};
-use crate::about::about;
 use crate::distribute::BACKGROUND;
 use crate::maintenance::Maintenance;
 use crate::parallel::in_parallel;
@@ -61,7 +60,7 @@ fn error(fop: &Fop, e: Errno) -> ApplyError {
 fn subject(fop: &Fop) -> Gfid {
     match fop.names().next() {
         Some((dir, name)) => bucket_of_name(dir, name).map_or(dir, Gfid::placeholder),
-        None => about(fop).unwrap_or(Gfid::ROOT),
+        None => fop.effects().object().unwrap_or(Gfid::ROOT),
     }
 }
 

@@ -22,7 +22,6 @@ pub(crate) use source::open_source;
 pub use source::split_snapshot_source;
 
 use crate::ASK_AGAIN;
-use crate::about::{about, is_change};
 use crate::polling::FAILOVER;
 use crate::stack::Groups;
 use crate::view::View;
@@ -56,13 +55,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn subjects(fop: &Fop) -> impl Iterator<Item = Gfid> {
     let object = match fop {
         Fop::ReadDir { gfid, .. } | Fop::Release { gfid } | Fop::Fsync { gfid, .. } | Fop::Link { gfid, .. } => Some(*gfid),
-        _ => about(fop),
+        _ => fop.effects().object(),
     };
     fop.names().map(|(dir, _)| dir).chain(object)
 }
 
 fn writes(fop: &Fop) -> bool {
-    is_change(fop) || matches!(fop, Fop::Open { flags, .. } if flags & (OFlags::RWMODE | OFlags::TRUNC).bits() != 0)
+    fop.effects().is_change() || matches!(fop, Fop::Open { flags, .. } if flags & (OFlags::RWMODE | OFlags::TRUNC).bits() != 0)
 }
 
 /// See the module's text.

@@ -1,10 +1,10 @@
 //! What a request does to what is known when it begins, and what is learnt from its answers.
 
 use super::{Link, MetadataCache, Name, far_object};
-use crate::about::{Names, changed, names_of};
 use crate::writeback::count_down;
 use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
+use brickraft_vocabulary::internal::effects::NameChange;
 use brickraft_vocabulary::leases::{LeaseReply, Parts};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::stripe::{Layout, StripeOp};
@@ -52,20 +52,24 @@ impl MetadataCache {
             }
             begun.unleased.extend(self.begin_transfer(step));
             let Some(fop) = step.fop() else { continue };
-            begun.named.extend(changed(fop).or(if let Fop::Leave { gfid, .. } = fop { Some(*gfid) } else { None }));
-            match names_of(fop) {
-                Some(Names::Makes(dir, name, gfid)) => {
+            begun.named.extend(fop.effects().change().map(|(gfid, _)| gfid).or(if let Fop::Leave { gfid, .. } = fop {
+                Some(*gfid)
+            } else {
+                None
+            }));
+            match fop.effects().name_change() {
+                Some(NameChange::Add((dir, name), gfid, _)) => {
                     begun.named.extend([dir, gfid]);
                     self.take_name(dir, name);
                     self.passing.remove(&(dir, name.clone()));
                 }
-                Some(Names::Takes(dir, name)) => {
-                    if let Fop::Leave { gfid, .. } = fop {
-                        self.passes(dir, name, *gfid);
+                Some(NameChange::Remove((dir, name), expected)) => {
+                    if let Some(gfid) = expected {
+                        self.passes(dir, name, gfid);
                     }
                     self.disturb(dir, name, &mut begun);
                 }
-                Some(Names::Moves((from, name), (to, new), _)) => {
+                Some(NameChange::Move((from, name), (to, new), _)) => {
                     let moved = self.disturb(from, name, &mut begun);
                     begun.moved.push(moved);
                     self.disturb(to, new, &mut begun);
@@ -111,7 +115,7 @@ impl MetadataCache {
     ///
     /// Another mount may have put other objects behind the names that it has removed, so only the primary can tell which have changed.
     pub(crate) fn take_leases(&mut self, steps: &[Step], begun: &Begun, reply: Option<&LeaseReply>) {
-        let removes = |fop| matches!(names_of(fop), Some(Names::Takes(..) | Names::Moves(..)));
+        let removes = |fop: &Fop| fop.effects().removes_names();
         match reply {
             Some(reply) => {
                 self.grant(&reply.granted, begun.asked);
@@ -161,10 +165,10 @@ impl MetadataCache {
         let unknown = Err(Errno::EIO);
         for (step, outcome) in steps.iter().zip(outcomes.iter().chain(std::iter::repeat(&unknown))) {
             let Some(fop) = step.fop() else { continue };
-            if let Some(gfid) = changed(fop) {
+            if let Some((gfid, _)) = fop.effects().change() {
                 self.end_change(fop, gfid, outcome, begun.asked);
-            } else if let Some(names) = names_of(fop) {
-                let moved = if matches!(names, Names::Moves(..)) { moved.next().flatten() } else { None };
+            } else if let Some(names) = fop.effects().name_change() {
+                let moved = if matches!(names, NameChange::Move(..)) { moved.next().flatten() } else { None };
                 self.end_names(fop, &names, outcome, moved, begun.asked);
             } else {
                 self.learn(fop, outcome, begun.asked, now);
@@ -223,14 +227,14 @@ impl MetadataCache {
         }
     }
 
-    fn end_names(&mut self, fop: &Fop, names: &Names<'_>, outcome: &Outcome, moved: Option<Name>, began: u64) {
+    fn end_names(&mut self, fop: &Fop, names: &NameChange<'_>, outcome: &Outcome, moved: Option<Name>, began: u64) {
         // A file that gets another name may have been written meanwhile.
-        let alone = matches!(names, Names::Makes(.., gfid) if self.holds_for(*gfid, &Parts::PERMISSIONS, began));
-        if let Names::Makes(.., gfid) = names {
+        let alone = matches!(names, NameChange::Add(_, gfid, _) if self.holds_for(*gfid, &Parts::PERMISSIONS, began));
+        if let NameChange::Add(_, gfid, _) = names {
             self.touch(*gfid);
         }
         match (names, outcome) {
-            (Names::Makes(dir, name, gfid), Ok((Reply::Attr(attr), _))) if attr.gfid == *gfid => {
+            (NameChange::Add((dir, name), gfid, _), Ok((Reply::Attr(attr), _))) if attr.gfid == *gfid => {
                 let time = self.touch(*dir);
                 if alone {
                     self.learn_attr(attr, time);
@@ -253,7 +257,7 @@ impl MetadataCache {
                     (new.is_whole, new.order, new.plain) = (true, Some(Vec::new()), is_plain.then(|| attr.clone()));
                 }
             }
-            (Names::Makes(dir, name, _), Ok(_)) => {
+            (NameChange::Add((dir, name), ..), Ok(_)) => {
                 self.touch(*dir);
                 match *fop {
                     Fop::Point { gfid, to, kind, .. } => {
@@ -262,12 +266,12 @@ impl MetadataCache {
                     _ => self.mark_incomplete(*dir),
                 }
             }
-            (Names::Takes(dir, _), Ok(_)) => drop(self.touch(*dir)),
-            (Names::Makes(dir, ..) | Names::Takes(dir, _), _) => {
+            (NameChange::Remove((dir, _), _), Ok(_)) => drop(self.touch(*dir)),
+            (NameChange::Add((dir, _), ..) | NameChange::Remove((dir, _), _), _) => {
                 self.touch(*dir);
                 self.mark_incomplete(*dir);
             }
-            (Names::Moves((from, _), (to, new), flags), outcome) => {
+            (NameChange::Move((from, _), (to, new), flags), outcome) => {
                 self.touch(*from);
                 self.touch(*to);
                 match moved.filter(|name| outcome.is_ok() && self.is_valid(*from, name) && flags & RENAME_EXCHANGE == 0) {

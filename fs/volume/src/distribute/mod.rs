@@ -30,7 +30,6 @@ mod stream;
 pub(crate) mod tests;
 mod transactions;
 
-use crate::about::about;
 use crate::clients::Clients;
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::{Alone, Caller};
@@ -197,7 +196,7 @@ fn subject(fop: &Fop) -> Result<Gfid, Errno> {
     match fop {
         Fop::MkNod { parent, .. } | Fop::Symlink { parent, .. } => Ok(*parent),
         // The rest asks several groups, or comes from nobody above.
-        _ => about(fop).ok_or(Errno::EINVAL),
+        _ => fop.effects().object().ok_or(Errno::EINVAL),
     }
 }
 

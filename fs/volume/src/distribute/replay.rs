@@ -6,7 +6,6 @@
 use super::Distribute;
 use super::pointers::{At, Entry};
 use super::routing::requests::OPTIONAL;
-use crate::about::about;
 use brickraft_driver::collections::HashSet;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, Reply, TimeSpec, if_any};
@@ -38,7 +37,7 @@ impl Undelivered<'_> {
     pub(crate) fn object(&self) -> Option<Gfid> {
         match self.fop {
             Fop::Fsync { gfid, .. } | Fop::Leave { gfid, .. } => Some(*gfid),
-            fop => about(fop).or(fop.creates().map(|(_, new)| new)).or(self.renamed.first().copied()),
+            fop => fop.effects().object().or(fop.creates().map(|(_, new)| new)).or(self.renamed.first().copied()),
         }
     }
 

@@ -65,7 +65,7 @@ impl LeaseAhead {
 
     /// A change was deferred.
     pub(crate) fn deferred(&mut self, fop: &Fop) {
-        fop.names().map(|(dir, _)| dir).take(1).chain(crate::about::about(fop)).for_each(|gfid| self.hit(gfid));
+        fop.names().map(|(dir, _)| dir).take(1).chain(fop.effects().object()).for_each(|gfid| self.hit(gfid));
         self.credit = (self.credit + 4 * usize::from(is_one_off(fop))).min(WANTED_MAX / 2);
     }
 

@@ -1,7 +1,6 @@
 //! Connects each group's write-behind to the other groups, for changes whose buckets moved while they were deferred.
 
 use super::Groups;
-use crate::about::is_change;
 use crate::distribute::put_aside::manifest;
 use crate::distribute::replay::{Replay, Undelivered};
 use crate::distribute::{Distribute, Known};
@@ -68,7 +67,7 @@ pub(super) fn replay(
     let replay =
         Replay { groups: newest, caller: &caller.replaying(origin), origin, should_retry: &|| !fence.is_lost(caller) && should_retry() };
     let (mut results, mut refused) = (replay.run(all), Vec::new());
-    for (op, result) in all.iter().zip(&mut results).filter(|(op, _)| is_change(op.fop)) {
+    for (op, result) in all.iter().zip(&mut results).filter(|(op, _)| op.fop.effects().is_change()) {
         let is_overtaken = match *result {
             Err(Errno::ENOTCONN) => fence.is_lost(caller),
             Err(Errno::ENOENT) => !matches!(op.fop, Fop::Leave { .. }),
@@ -92,7 +91,7 @@ pub(super) fn replay(
 }
 
 fn put_aside(replay: &Replay<'_, Unqueued>, groups: &Groups, top: Gfid, changes: &[&Undelivered<'_>]) {
-    let objects = changes.iter().flat_map(|change| change.fop.names().map(|(dir, _)| dir).chain(crate::about::about(change.fop)));
+    let objects = changes.iter().flat_map(|change| change.fop.names().map(|(dir, _)| dir).chain(change.fop.effects().object()));
     let manifest = manifest(changes, incidents::paths(groups, objects));
     let paths: BTreeSet<&str> = manifest.iter().flat_map(|line| [&line["path"], &line["to"]]).filter_map(|path| path.as_str()).collect();
     let place = match replay.put_aside(top, changes, &manifest) {

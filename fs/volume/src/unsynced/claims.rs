@@ -3,12 +3,12 @@
 mod resume;
 
 use super::SYNC_GROUP;
-use crate::about::{Names, names_of};
 use brickraft_driver as driver;
 use brickraft_driver::buffer::Buffer;
 use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr};
+use brickraft_vocabulary::internal::effects::{Change, NameChange, Named};
 use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
@@ -126,9 +126,11 @@ impl Expect {
 
 /// Whether [`Claims::note`] takes note of this operation.
 pub(super) fn is_tracked(fop: &Fop) -> bool {
-    let of_content =
-        matches!(fop, Fop::Write { .. } | Fop::Append { .. } | Fop::Fallocate { .. } | Fop::Stripe { op: StripeOp::Commit { .. }, .. });
-    of_content || matches!(fop, Fop::SetAttr { .. } | Fop::SetXattr { .. } | Fop::RemoveXattr { .. }) || names_of(fop).is_some()
+    match fop.effects().change() {
+        Some((_, Change::Layout(op))) => matches!(op, StripeOp::Commit { .. }),
+        Some((_, Change::Project)) => false,
+        _ => fop.effects().is_change(),
+    }
 }
 
 /// See the module's text.
@@ -184,44 +186,52 @@ impl Claims {
     }
 
     /// Takes note of an operation that succeeded.
-    pub(super) fn note(&mut self, fop: &Fop, data: &[u8], (reply, returned): &(Reply, Bytes), stamp: Stamp) {
-        match (fop, reply) {
+    pub(super) fn note(&mut self, fop: &Fop, data: &[u8], outcome: &(Reply, Bytes), stamp: Stamp) {
+        if let Some((gfid, change)) = fop.effects().change() {
+            return self.note_change(gfid, change, data, outcome, stamp);
+        }
+        match fop.effects().name_change() {
+            Some(NameChange::Add((dir, name), _, Named::Pointer(gfid)) | NameChange::Add((dir, name), gfid, _)) => {
+                self.name(dir, name, Expect::Object(gfid), stamp);
+            }
+            Some(NameChange::Remove((dir, name), _)) => self.name(dir, name, Expect::Absent, stamp),
+            Some(NameChange::Move(from, to, flags)) if from != to => self.rename(from, to, flags, stamp),
+            Some(NameChange::Move(..)) | None => {}
+        }
+    }
+
+    fn note_change(&mut self, gfid: Gfid, change: Change<'_>, data: &[u8], (reply, returned): &(Reply, Bytes), stamp: Stamp) {
+        match (change, reply) {
             // The primary has copied the data, and returns its checksum.
-            (&Fop::Write { gfid, offset }, &Reply::Written { len: len @ 1.., .. }) if data.is_empty() => {
+            (Change::Write(offset), &Reply::Written { len: len @ 1.., .. }) if data.is_empty() => {
                 let (end, sum) = (offset + u64::from(len), returned[..].try_into().map(u64::from_be_bytes));
                 self.grow(gfid, end);
                 self.range(gfid, offset, sum.map_or(Expect::UnknownData { end }, |sum| Expect::Checksum { len, sum }), stamp);
             }
-            (Fop::Write { gfid, offset }, Reply::Written { len, .. }) => {
-                self.write(*gfid, *offset, &data[..data.len().min(*len as usize)], stamp);
-            }
-            (Fop::Append { gfid }, Reply::Written { len, attr }) => {
+            (Change::Write(offset), Reply::Written { len, .. }) => self.write(gfid, offset, &data[..data.len().min(*len as usize)], stamp),
+            (Change::Append, Reply::Written { len, attr }) => {
                 let offset = attr.size.saturating_sub((*len).into());
-                self.check_tail(*gfid, offset);
-                self.write(*gfid, offset, &data[..data.len().min(*len as usize)], stamp);
+                self.check_tail(gfid, offset);
+                self.write(gfid, offset, &data[..data.len().min(*len as usize)], stamp);
             }
-            (Fop::Fallocate { gfid, offset, len, mode }, _) => self.allocate(*gfid, (*offset, offset.saturating_add(*len)), *mode, stamp),
+            (Change::Allocate { offset, len, mode }, _) => self.allocate(gfid, (offset, offset.saturating_add(len)), mode, stamp),
             // The data is claimed at its chunk. The head must keep the size, as after an fallocate of no bytes.
-            (&Fop::Stripe { gfid, op: StripeOp::Commit { end, grows, .. } }, _) => {
+            (Change::Layout(&StripeOp::Commit { end, grows, .. }), _) => {
                 self.allocate(gfid, (end, end), if grows { 0 } else { FALLOC_KEEP_SIZE }, stamp);
             }
-            (Fop::SetAttr { gfid, set }, Reply::Attr(attr)) => self.set_attr(*gfid, set, attr, stamp),
-            (Fop::SetXattr { gfid, name, value, .. }, _) => {
+            (Change::Attributes(set) | Change::Resize(_, set), Reply::Attr(attr)) => self.set_attr(gfid, set, attr, stamp),
+            (Change::Xattr(name, Some(value)), _) => {
                 let is_acl = name == XATTR_ACCESS;
-                if is_acl && let Some(set) = self.attributes(*gfid) {
+                if is_acl && let Some(set) = self.attributes(gfid) {
                     set.mode = None;
                 }
                 let expect = if is_acl && value.len() <= MINIMAL_ACL_BYTES { Expect::Absent } else { Expect::Value(xxh3_64(value)) };
-                self.insert(*gfid, Part::Xattr(name.clone()), expect, stamp);
+                self.insert(gfid, Part::Xattr(name.clone()), expect, stamp);
             }
-            (Fop::RemoveXattr { gfid, name }, _) => self.insert(*gfid, Part::Xattr(name.clone()), Expect::Absent, stamp),
-            (Fop::Point { parent, name, to, .. }, _) => self.name(*parent, name, Expect::Object(*to), stamp),
-            _ => match names_of(fop) {
-                Some(Names::Makes(dir, name, gfid)) => self.name(dir, name, Expect::Object(gfid), stamp),
-                Some(Names::Takes(dir, name)) => self.name(dir, name, Expect::Absent, stamp),
-                Some(Names::Moves(from, to, flags)) if from != to => self.rename(from, to, flags, stamp),
-                _ => {}
-            },
+            (Change::Xattr(name, None), _) => self.insert(gfid, Part::Xattr(name.clone()), Expect::Absent, stamp),
+            (Change::Layout(_) | Change::Project, _) => {}
+            // The reply does not belong to such a change.
+            (Change::Write(_) | Change::Append | Change::Attributes(_) | Change::Resize(..), _) => {}
         }
     }
 

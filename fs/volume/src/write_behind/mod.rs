@@ -13,7 +13,6 @@ mod shared_tests;
 #[cfg(test)]
 mod tests;
 
-use crate::about::is_change;
 use crate::lease::{LeaseClient, Renew, Renewal};
 use crate::prefetch::Prefetcher;
 use crate::writeback::{Needs, Replayer, WriteBack, last_outcome};
@@ -109,7 +108,7 @@ impl<V: LeaseClient> WriteBehind<V> {
             None => self.writeback.answer(caller, steps, payload).inspect(|outcomes| self.prefetcher.observe(steps, outcomes)),
         };
         let (outcomes, stats) = (attempt(), self.client().stats());
-        match (steps.iter().filter_map(Step::fop).any(is_change), &outcomes) {
+        match (steps.iter().filter_map(Step::fop).any(|fop| fop.effects().is_change()), &outcomes) {
             (false, Some(_)) => stats.cache_hit(),
             (false, None) if caller.may_wait() => stats.cache_miss(),
             _ => {}

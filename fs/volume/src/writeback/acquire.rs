@@ -3,7 +3,6 @@
 use super::predict::single;
 use super::queue::Needs;
 use super::{State, WriteBack};
-use crate::about::is_change;
 use crate::cache::Accuracy;
 use crate::lease::LeaseClient;
 use brickraft_vocabulary::caller::Caller;
@@ -156,7 +155,7 @@ impl<V: LeaseClient> WriteBack<V> {
         let mut request = LeaseRequest::wanting(wanted.to_vec());
         match single(steps) {
             Some((Fop::Stripe { .. }, through, _)) if through.fence != UNCACHED => request.range = caller.range(),
-            Some((fop, through, _)) if is_change(fop) && through == Through::default() && !state.is_bypassed() => {
+            Some((fop, through, _)) if fop.effects().is_change() && through == Through::default() && !state.is_bypassed() => {
                 request.wanted = state.ahead.wanted(&state.cache, fop, state.cache.missing_rights(caller, fop, 0));
             }
             // Only a change is a reason to take leases from other mounts.

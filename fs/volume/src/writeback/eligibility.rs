@@ -7,7 +7,6 @@
 
 use super::predict::single;
 use super::{State, WriteBack};
-use crate::about::{about, is_change};
 use crate::lease::LeaseClient;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
@@ -16,7 +15,7 @@ use brickraft_vocabulary::volume::Through;
 
 /// The change that `steps` consist of.
 pub(super) fn change_of(steps: &[Step]) -> Option<&Fop> {
-    single(steps).filter(|(fop, through, _)| is_change(fop) && *through == Through::default()).map(|(fop, ..)| fop)
+    single(steps).filter(|(fop, through, _)| fop.effects().is_change() && *through == Through::default()).map(|(fop, ..)| fop)
 }
 
 impl State {
@@ -32,7 +31,7 @@ impl State {
     /// The buckets of the existing objects that `fop` changes.
     pub(super) fn buckets_of(&self, fop: &Fop) -> Vec<Bucket> {
         let named = fop.names().flat_map(|(dir, name)| [Some(dir), self.cache.target(dir, name)]).flatten();
-        named.chain(about(fop)).filter(|gfid| !gfid.is_per_group()).map(Gfid::bucket).collect()
+        named.chain(fop.effects().object()).filter(|gfid| !gfid.is_per_group()).map(Gfid::bucket).collect()
     }
 }
 

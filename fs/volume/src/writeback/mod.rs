@@ -41,7 +41,6 @@ pub(crate) use {
     room::{AGE_MAX, Room},
 };
 
-use crate::about::is_change;
 use crate::cache::MetadataCache;
 use crate::lease::{LeaseAhead, LeaseClient, LeaseScope, RENEW_INTERVAL, Renewal, SpareBuckets};
 use crate::unsynced::Unsynced;
@@ -222,7 +221,7 @@ impl<V: LeaseClient> WriteBack<V> {
         self.validate_cache(scope, &mut state);
         self.note_use(&mut state);
         let writes_through = state.write_through_until.is_some_and(|until| driver::now() < until);
-        if state.is_bypassed() || (writes_through && steps.iter().filter_map(Step::fop).any(is_change)) {
+        if state.is_bypassed() || (writes_through && steps.iter().filter_map(Step::fop).any(|fop| fop.effects().is_change())) {
             return None;
         }
         if let Some(change) = eligibility::change_of(steps) {
@@ -239,7 +238,7 @@ impl<V: LeaseClient> WriteBack<V> {
             }
             LeaseScope::Group(_) => state.answer(caller, steps, payload, copy, scope, &self.room)?,
         };
-        if let Some(change) = steps.last().and_then(Step::fop).filter(|fop| is_change(fop)) {
+        if let Some(change) = steps.last().and_then(Step::fop).filter(|fop| fop.effects().is_change()) {
             state.ahead.deferred(change);
             self.volume.stats().deferred();
         }

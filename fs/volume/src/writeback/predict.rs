@@ -4,7 +4,6 @@ use super::State;
 use super::clock::next_ctime;
 use super::queue::{Author, Deferred, Needs};
 use super::room::Room;
-use crate::about::is_change;
 use crate::cache::{Accuracy, Name};
 use crate::lease::LeaseScope;
 use brickraft_driver::buffer::Buffer;
@@ -92,7 +91,7 @@ impl State {
         if through != Through::default() {
             return None;
         }
-        if is_change(fop) && !self.cache.missing_rights(caller, fop, payload.len()).is_empty() {
+        if fop.effects().is_change() && !self.cache.missing_rights(caller, fop, payload.len()).is_empty() {
             return None;
         }
         let can_defer = payload.len() <= PAYLOAD_BYTES_MAX && self.queue.has_room(payload.len());

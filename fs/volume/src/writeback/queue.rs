@@ -6,11 +6,11 @@ mod urgent;
 pub(super) use ranges::DirtyRanges;
 
 use super::resume::Dirty;
-use crate::about::{Names, about, names_of};
 use brickraft_driver::buffer::Buffer;
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::{Caller, LockScope, User};
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
+use brickraft_vocabulary::internal::effects::{Effects, NameChange, Named, Query};
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::stripe::StripeOp;
@@ -138,30 +138,22 @@ pub(crate) struct Needs {
 
 /// The directory and the object that an operation touches; `None`: there may be others.
 fn touched(fop: &Fop) -> Option<[Option<Gfid>; 2]> {
-    if let Some(gfid) = about(fop) {
-        return Some([None, Some(gfid)]);
-    }
-    Some(match fop {
-        Fop::StatFs | Fop::KeepLocks { .. } => [None, None],
-        Fop::Release { gfid } | Fop::Fsync { gfid, .. } | Fop::ReadDir { gfid, .. } => [None, Some(*gfid)],
-        Fop::Create { parent, gfid, .. }
-        | Fop::MkNod { parent, gfid, .. }
-        | Fop::MkDir { parent, gfid, .. }
-        | Fop::Symlink { parent, gfid, .. }
-        | Fop::Leave { parent, gfid, .. } => [Some(*parent), Some(*gfid)],
-        Fop::Rename { parent, new_parent, .. } => [Some(*parent), Some(*new_parent)],
-        _ => return None,
+    Some(match fop.effects() {
+        Effects::None if matches!(fop, Fop::StatFs | Fop::KeepLocks { .. }) => [None, None],
+        Effects::None | Effects::Lookup(_) | Effects::Lock(..) | Effects::Query(_, Query::Inspection) => return None,
+        Effects::Query(gfid, _) | Effects::Change(gfid, _) | Effects::Close(gfid) | Effects::Sync(gfid) => [None, Some(gfid)],
+        Effects::Names(change) => match change {
+            NameChange::Add((parent, _), gfid, Named::New) | NameChange::Remove((parent, _), Some(gfid)) => [Some(parent), Some(gfid)],
+            NameChange::Move((from, _), (to, _), _) => [Some(from), Some(to)],
+            NameChange::Add(..) | NameChange::Remove(..) => return None,
+        },
     })
 }
 
 /// The names that an operation makes, takes or moves.
 fn names(fop: &Fop) -> impl Iterator<Item = (Gfid, Bytes)> + use<> {
-    let names = match names_of(fop) {
-        Some(Names::Makes(dir, name, _) | Names::Takes(dir, name)) => [Some((dir, name.clone())), None],
-        Some(Names::Moves((from, name), (to, new), _)) => [Some((from, name.clone())), Some((to, new.clone()))],
-        None => [None, None],
-    };
-    names.into_iter().flatten()
+    let mut changed = fop.names().filter(|_| fop.effects().is_change()).map(|(dir, name)| (dir, name.clone()));
+    [changed.next(), changed.next()].into_iter().flatten()
 }
 
 pub(crate) fn count_down<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: K) {

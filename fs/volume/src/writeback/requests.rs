@@ -2,7 +2,6 @@
 
 use super::queue::Needs;
 use super::{State, WriteBack, single};
-use crate::about::is_change;
 use crate::lease::LeaseClient;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::MutexGuard;
@@ -43,7 +42,7 @@ impl<V: LeaseClient> WriteBack<V> {
     ///
     /// After a change of names the kernel asks for the directory's attributes, so their outcomes follow those of `steps`.
     fn request_leases(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: &LeaseRequest) -> (Vec<Outcome>, Option<LeaseReply>) {
-        let change = single(steps).filter(|(fop, through, _)| is_change(fop) && *through == Through::default());
+        let change = single(steps).filter(|(fop, through, _)| fop.effects().is_change() && *through == Through::default());
         let dirs: BTreeSet<Gfid> =
             change.iter().flat_map(|(fop, ..)| fop.names()).map(|(dir, _)| dir).filter(|dir| !dir.is_per_group()).collect();
         let all: Vec<Step> = steps.iter().cloned().chain(dirs.into_iter().map(|gfid| Step::plain(Fop::GetAttr { gfid }))).collect();

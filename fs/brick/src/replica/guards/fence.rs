@@ -9,6 +9,7 @@ use super::{Admission, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, TimeSpec, XATTR_FENCE};
+use brickraft_vocabulary::internal::effects::{Change, Effects, Query};
 use brickraft_vocabulary::pointer::Pointer;
 use brickraft_vocabulary::steps::ExpectedOwner;
 use brickraft_vocabulary::stripe::StripeOp;
@@ -30,9 +31,14 @@ fn parse(value: &[u8]) -> Option<u64> {
 
 /// The file that an operation through a handle changes.
 const fn file_of(fop: &Fop) -> Option<Gfid> {
-    match fop {
-        Fop::Write { gfid, .. } | Fop::Append { gfid } | Fop::SetAttr { gfid, .. } | Fop::Fallocate { gfid, .. } => Some(*gfid),
-        Fop::Stripe { gfid, .. } => Some(*gfid),
+    match fop.effects() {
+        Effects::Change(gfid, change) => match change {
+            Change::Write(_) | Change::Append | Change::Allocate { .. } => Some(gfid),
+            Change::Attributes(_) | Change::Resize(..) | Change::Layout(_) => Some(gfid),
+            Change::Xattr(..) | Change::Project => None,
+        },
+        // A mount asks the head before it changes a chunk.
+        Effects::Query(gfid, Query::Layout(_)) => Some(gfid),
         _ => None,
     }
 }

@@ -8,6 +8,7 @@ use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use crate::store::{Limits, xattr_cost};
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid};
+use brickraft_vocabulary::internal::effects::NameChange;
 
 /// Linux cannot list more than 64 KiB of attribute names, and a heal must list them. The rest is for our own attributes.
 const XATTR_NAMES_BYTES_MAX: u64 = 65_536 - 256;
@@ -25,14 +26,7 @@ impl Guard for FileSystemLimits {
 fn fit_to_limits(cx: &mut Cx, fop: &mut Fop) -> Result<(), Errno> {
     let limits = cx.limits;
     let within = |value: u64, limit: u64, error: Errno| if value <= limit { Ok(()) } else { Err(error) };
-    if let Fop::Create { name, .. }
-    | Fop::MkNod { name, .. }
-    | Fop::MkDir { name, .. }
-    | Fop::Symlink { name, .. }
-    | Fop::Point { name, .. }
-    | Fop::Link { name, .. }
-    | Fop::Rename { new_name: name, .. } = fop
-    {
+    if let Some(NameChange::Add((_, name), ..) | NameChange::Move(_, (_, name), _)) = fop.effects().name_change() {
         within(name.len() as u64, limits.name_bytes, Errno::ENAMETOOLONG)?;
     }
     match fop {

@@ -6,6 +6,7 @@ use crate::replica::protocol::flight::Op;
 use crate::replica::{Cx, HealInfo};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
+use brickraft_vocabulary::internal::effects::NameChange;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -119,21 +120,10 @@ impl Missed {
 
 /// The name that an operation gives or takes away from an object.
 fn place_of(fop: &Fop, object: Gfid) -> Option<(Gfid, Bytes)> {
-    match fop {
-        Fop::Create { parent, name, gfid, .. }
-        | Fop::MkNod { parent, name, gfid, .. }
-        | Fop::MkDir { parent, name, gfid, .. }
-        | Fop::Symlink { parent, name, gfid, .. }
-        | Fop::Point { parent, name, gfid, .. }
-        | Fop::Link { gfid, parent, name }
-            if *gfid == object =>
-        {
-            Some((*parent, name.clone()))
-        }
-        Fop::Unlink { parent, name } | Fop::RmDir { parent, name } | Fop::Leave { parent, name, .. } if *parent != object => {
-            Some((*parent, name.clone()))
-        }
-        _ => None,
+    match fop.effects().name_change()? {
+        NameChange::Add((parent, name), gfid, _) => (gfid == object).then(|| (parent, name.clone())),
+        NameChange::Remove((parent, name), _) => (parent != object).then(|| (parent, name.clone())),
+        NameChange::Move(..) => None,
     }
 }
 

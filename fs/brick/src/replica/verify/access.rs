@@ -6,8 +6,9 @@ use crate::heal::{CHUNK_BYTES, HealCall};
 use crate::replica::guards::stripes::has_chunks;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use brickraft_vocabulary::checksum;
-use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, SetAttr};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::internal::effects::Change;
 use brickraft_vocabulary::wire::DirectRead;
 use rustix::fs::OFlags;
 use std::collections::BTreeSet;
@@ -30,13 +31,9 @@ pub fn check_change(cx: &mut Cx, r: &ClientRequest) -> Result<(), ReplicaError> 
         let waits = cx.checksums.has_wrong_size(&mut cx.store, gfid, &r.fop) && is_repairable(cx, gfid);
         return if waits { Err(ReplicaError::Busy) } else { Ok(()) };
     }
-    let (Fop::Write { gfid, .. }
-    | Fop::Append { gfid }
-    | Fop::Fallocate { gfid, .. }
-    | Fop::SetAttr { gfid, set: SetAttr { size: Some(1..), .. } }) = r.fop
-    else {
-        return Ok(());
-    };
+    // A truncation to nothing keeps no damaged byte.
+    let keeps_data = |change: Change<'_>| change.range(0).is_some() && !matches!(change, Change::Resize(0, _));
+    let Some((gfid, _)) = r.fop.effects().change().filter(|(_, change)| keeps_data(*change)) else { return Ok(()) };
     let has_no_good_copy = !is_repairable(cx, gfid);
     // A plain write does not depend on the size, and fails by itself if that is wrong.
     let is_damaged = (!matches!(r.fop, Fop::Write { .. }) && cx.checksums.has_wrong_size(&mut cx.store, gfid, &r.fop))

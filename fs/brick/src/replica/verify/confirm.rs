@@ -11,6 +11,7 @@ use crate::replica::{BrickId, ClientRequest, Cx, PeerMsg};
 use crate::touches::named_objects;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, FopResult, Gfid, PAYLOAD_BYTES_MAX, Reply, StatFs};
+use brickraft_vocabulary::internal::effects::{Effects, NameChange, Named};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -71,36 +72,13 @@ pub enum Resume {
 
 /// The query whose answer two bricks must agree on; `None`: this fop needs none.
 fn probe_of(fop: &Fop) -> Option<Fop> {
-    Some(match fop {
-        Fop::Lookup { .. } | Fop::GetAttr { .. } => fop.clone(),
-        Fop::Unlink { parent, name } | Fop::RmDir { parent, name } | Fop::Leave { parent, name, .. } | Fop::Rename { parent, name, .. } => {
-            Fop::Lookup { parent: *parent, name: name.clone() }
+    Some(match fop.effects() {
+        Effects::Lookup((parent, name)) | Effects::Names(NameChange::Remove((parent, name), _) | NameChange::Move((parent, name), ..)) => {
+            Fop::Lookup { parent, name: name.clone() }
         }
-        Fop::Create { parent, .. }
-        | Fop::MkNod { parent, .. }
-        | Fop::MkDir { parent, .. }
-        | Fop::Symlink { parent, .. }
-        | Fop::Point { parent, .. } => Fop::GetAttr { gfid: *parent },
-        Fop::ReadLink { gfid }
-        | Fop::Read { gfid, .. }
-        | Fop::ReadDir { gfid, .. }
-        | Fop::GetXattr { gfid, .. }
-        | Fop::ListXattr { gfid }
-        | Fop::Lseek { gfid, .. }
-        | Fop::Inspect { gfid, .. }
-        | Fop::Stripe { gfid, .. }
-        | Fop::Project { gfid, .. }
-        | Fop::Open { gfid, .. }
-        | Fop::Link { gfid, .. }
-        | Fop::SetAttr { gfid, .. }
-        | Fop::Write { gfid, .. }
-        | Fop::Append { gfid }
-        | Fop::Fallocate { gfid, .. }
-        | Fop::SetXattr { gfid, .. }
-        | Fop::RemoveXattr { gfid, .. }
-        | Fop::Fsync { gfid, .. } => Fop::GetAttr { gfid: *gfid },
-        Fop::StatFs | Fop::Release { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => return None,
-        Fop::Objects { .. } | Fop::Changes { .. } => return None,
+        Effects::Names(NameChange::Add(_, gfid, Named::Existing) | NameChange::Add((gfid, _), ..)) => Fop::GetAttr { gfid },
+        Effects::Query(gfid, _) | Effects::Change(gfid, _) | Effects::Sync(gfid) => Fop::GetAttr { gfid },
+        Effects::None | Effects::Close(_) | Effects::Lock(..) => return None,
     })
 }
 

@@ -493,7 +493,7 @@ fn new_directory(r: &ClientRequest, reply: &Reply, time: TimeSpec) -> Option<Gfi
 
 /// The objects behind the names that a change removes or moves.
 fn objects_behind(cx: &mut Cx, fop: &Fop) -> Vec<Attr> {
-    let unlinks = matches!(fop, Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. } | Fop::Rename { .. });
+    let unlinks = fop.effects().removes_names();
     let look_up = |(parent, name): (Gfid, &Bytes)| match cx.store.query(&Fop::Lookup { parent, name: name.clone() }).ok()? {
         Reply::Attr(attr) => Some(attr),
         Reply::Pointer { pointer, .. } => cx.attr(pointer).ok(),
