@@ -3,7 +3,7 @@
 use super::tls_flags::list;
 use anyhow::{Context, Result, ensure};
 use brickraft_management::protocol::{ANSWER_TIMEOUT, Ask, Whoami, ask_async, with_port};
-use brickraft_net::duration::go_duration;
+use brickraft_net::duration::parse_duration;
 use brickraft_net::etcd::client::{Client, Dial, endpoint_tls};
 use brickraft_net::tls::{Connector, Trust};
 use clap::parser::ValueSource;
@@ -111,7 +111,7 @@ fn truth(flag: &str, text: &str, default: bool) -> Result<bool> {
 pub(super) fn duration(flag: &str, text: &str, default: Duration) -> Result<Duration> {
     match given(text) {
         None => Ok(default),
-        Some(text) => go_duration(text).with_context(|| format!("--{flag}={text}: expected a duration such as 5s")),
+        Some(text) => parse_duration(text).with_context(|| format!("--{flag}={text}: expected a duration such as 5s")),
     }
 }
 

@@ -51,7 +51,7 @@ pub(crate) enum Peer {
     Maintenance {
         /// The host, as shown by `peer status`
         host: String,
-        /// Such as 30m or 2h; 0 ends the maintenance
+        /// Such as 30m, 2h or 1d; 0 ends the maintenance
         #[arg(value_parser = seconds)]
         duration: u64,
     },

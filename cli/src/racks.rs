@@ -4,7 +4,7 @@ use super::Context_;
 use super::print::{note, table};
 use anyhow::{Context, Result, anyhow};
 use brickraft_management::pool::{Loss, PoolReport, PoolRequest, SpareStatus};
-use brickraft_net::duration::go_duration;
+use brickraft_net::duration::parse_duration;
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
@@ -28,7 +28,7 @@ pub(crate) enum Spare {
 
 /// Parses a duration, rounded up to seconds.
 pub(crate) fn seconds(text: &str) -> Result<u64> {
-    let duration = go_duration(text).context("expected a duration such as 90s, 30m or 2h")?;
+    let duration = parse_duration(text).context("expected a duration such as 90s, 30m, 2h or 1d")?;
     Ok(duration.as_secs().saturating_add((duration.subsec_nanos() > 0).into()))
 }
 

@@ -16,7 +16,7 @@ use brickraft_management::node::config::{AutoCompaction, DEFAULT_TOKEN, REQUEST_
 use brickraft_management::node::join::is_member;
 use brickraft_management::node::url::Url;
 use brickraft_net::congestion;
-use brickraft_net::duration::go_duration;
+use brickraft_net::duration::parse_duration;
 use brickraft_net::etcd::{Access, WATCH_PROGRESS_INTERVAL};
 use clap::Args;
 use clap::builder::BoolishValueParser;
@@ -224,7 +224,8 @@ impl ServerFlags {
     }
 
     fn watch_progress_interval(&self) -> Result<Duration> {
-        let read = |flag: &str, text: &str| go_duration(text).with_context(|| format!("--{flag}={text}: expected a duration such as 10m"));
+        let read =
+            |flag: &str, text: &str| parse_duration(text).with_context(|| format!("--{flag}={text}: expected a duration such as 10m"));
         let new = read("watch-progress-notify-interval", &self.watch_progress_notify_interval)?;
         let old = read("experimental-watch-progress-notify-interval", &self.experimental_watch_progress_notify_interval)?;
         let chosen = if new.is_zero() { old } else { new };

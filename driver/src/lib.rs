@@ -12,6 +12,7 @@
 
 pub mod buffer;
 pub mod collections;
+pub mod histogram;
 pub mod mutation;
 pub mod sync;
 pub mod task;

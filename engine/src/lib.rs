@@ -1,6 +1,9 @@
 //! io_uring, the log, Raft and the key-value store. No sockets, no FUSE.
 
-pub mod histogram;
+pub use brickraft_driver::histogram;
+
+#[doc(hidden)]
+pub mod internal;
 pub mod io;
 pub mod kv;
 pub mod member;

@@ -1,7 +1,7 @@
 //! What the command line's numbers count, and how far they may go: `2GB` and `30s` are numbers too.
 
 use brickraft_management::node::config::REQUEST_BYTES_LIMIT;
-use brickraft_net::duration::go_duration;
+use brickraft_net::duration::parse_duration;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ static NUMBERS: [Number; 9] = [
 
 /// `30s`, `1m30s`, in units of `one`; `None` where that is no whole number.
 fn time(text: &str, one: Duration) -> Option<i128> {
-    let time = go_duration(&text.to_lowercase().replace(' ', ""))?;
+    let time = parse_duration(text)?;
     (time.as_nanos() % one.as_nanos() == 0).then(|| i128::try_from(time.as_nanos() / one.as_nanos()).ok())?
 }
 

@@ -479,16 +479,9 @@ impl Committed {
 }
 
 /// In order, with those that touch or overlap made one.
-fn joined(mut ranges: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
-    ranges.sort_unstable();
-    let mut out: Vec<(u64, u64)> = Vec::new();
-    for (from, to) in ranges {
-        match out.last_mut() {
-            Some(last) if last.1 >= from => last.1 = last.1.max(to),
-            _ => out.push((from, to)),
-        }
-    }
-    out
+fn joined(ranges: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
+    let set: rangemap::RangeSet<u64> = ranges.into_iter().map(|(from, to)| from..to).filter(|range| !range.is_empty()).collect();
+    set.into_iter().map(|range| (range.start, range.end)).collect()
 }
 
 /// Whether a value tells of a block outside.

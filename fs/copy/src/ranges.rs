@@ -1,7 +1,5 @@
 //! Byte ranges of a file.
 
-use std::collections::BTreeMap;
-
 /// Disk space is rounded outward to multiples of this, so that file systems with different block sizes can be compared.
 pub const BLOCK_BYTES: u64 = 4096;
 /// Ranges in a [`RangeSet`]. Beyond, the closest neighbours are joined.
@@ -12,27 +10,22 @@ pub type Ranges = Vec<(u64, u64)>;
 
 /// The changed ranges of a file, in bounded memory. It may cover more than was added, never less.
 #[derive(Clone, Debug, Default)]
-pub struct RangeSet(BTreeMap<u64, u64>);
+pub struct RangeSet(rangemap::RangeSet<u64>);
 
 impl RangeSet {
     /// All of a file.
     #[must_use]
     pub fn whole() -> Self {
-        Self(BTreeMap::from([(0, u64::MAX)]))
+        Self(std::iter::once(0..u64::MAX).collect())
     }
 
     /// Adds `start..end`.
-    pub fn add(&mut self, (mut start, mut end): (u64, u64)) {
-        while let Some((&from, &to)) = self.0.range(..=end).next_back().filter(|(_, to)| **to >= start) {
-            self.0.remove(&from);
-            (start, end) = (start.min(from), end.max(to));
-        }
-        self.0.insert(start, end);
+    pub fn add(&mut self, (start, end): (u64, u64)) {
+        self.0.extend((start < end).then_some(start..end));
         if self.0.len() > RANGES_MAX {
-            let all = self.to_vec();
-            let mut gaps: Vec<u64> = all.windows(2).map(|pair| pair[1].0 - pair[0].1).collect();
-            let median = *gaps.select_nth_unstable(RANGES_MAX / 2).1;
-            self.0 = all.chunk_by(|a, b| b.0 - a.1 <= median).map(|run| (run[0].0, run[run.len() - 1].1)).collect();
+            let mut all = self.to_vec();
+            coarsen(&mut all, RANGES_MAX / 2);
+            self.0 = all.into_iter().map(|(start, end)| start..end).collect();
         }
     }
 
@@ -45,13 +38,13 @@ impl RangeSet {
     /// The bytes that it covers. A range to the end of the file counts as `open_ended`.
     #[must_use]
     pub fn bytes(&self, open_ended: u64) -> u64 {
-        self.0.iter().map(|(start, end)| if *end == u64::MAX { open_ended } else { end - start }).fold(0, u64::saturating_add)
+        self.0.iter().map(|range| if range.end == u64::MAX { open_ended } else { range.end - range.start }).fold(0, u64::saturating_add)
     }
 
     /// The ranges.
     #[must_use]
     pub fn to_vec(&self) -> Ranges {
-        self.0.iter().map(|(start, end)| (*start, *end)).collect()
+        self.0.iter().map(|range| (range.start, range.end)).collect()
     }
 }
 
@@ -94,6 +87,18 @@ pub fn merge(ranges: &mut Ranges) {
     });
 }
 
+/// Sorts ranges and joins those that touch; then those with the smallest gaps between them, until there are at most `max`.
+#[doc(hidden)]
+pub fn coarsen(ranges: &mut Ranges, max: usize) {
+    merge(ranges);
+    let Some(last) = ranges.len().checked_sub(max.max(1).saturating_add(1)) else { return };
+    // The position breaks ties between equal gaps.
+    let gap = |before: &(u64, u64), after: &(u64, u64)| (after.0 - before.1, after.0);
+    let mut gaps: Vec<_> = ranges.windows(2).map(|pair| gap(&pair[0], &pair[1])).collect();
+    let widest = *gaps.select_nth_unstable(last).1;
+    *ranges = ranges.chunk_by(|before, after| gap(before, after) <= widest).map(|run| (run[0].0, run[run.len() - 1].1)).collect();
+}
+
 /// The start of the block that holds `offset`.
 #[must_use]
 pub const fn round_down(offset: u64) -> u64 {
@@ -118,6 +123,6 @@ mod tests {
         let starts = (0..3 * RANGES_MAX as u64).map(|n| 100 + n * n * 2);
         starts.clone().for_each(|start| set.add((start, start + 1)));
         assert!(set.0.len() <= RANGES_MAX);
-        assert!(starts.into_iter().all(|start| set.0.range(..=start).next_back().is_some_and(|(_, end)| *end > start)));
+        assert!(starts.into_iter().all(|start| set.0.contains(&start)));
     }
 }

@@ -49,8 +49,7 @@ pub(super) struct Counters([(Histogram, AtomicU64); OPERATIONS.len()]);
 
 impl Default for Counters {
     fn default() -> Self {
-        // From 16 microseconds to 17 seconds.
-        Self(std::array::from_fn(|_| (Histogram::doubling(16, 21), AtomicU64::new(0))))
+        Self(std::array::from_fn(|_| (Histogram::of_operations(), AtomicU64::new(0))))
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Ordinary operations only add to atomics. A conflict, which has already cost a round trip, also takes a lock.
 
+use brickraft_driver::histogram::Histogram;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::fop::Gfid;
 use std::collections::BTreeMap;
@@ -9,9 +10,6 @@ use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// The upper bound of the first latency bucket. Each further bound is twice the previous one, up to 17 s.
-const FIRST_BOUND_US: u64 = 16;
-const BOUNDS: usize = 21;
 /// Further hosts are summed up as [`OTHER_HOSTS`], because each is a label of metrics.
 const HOSTS_MAX: usize = 64;
 const OTHER_HOSTS: &str = "other";
@@ -24,11 +22,9 @@ const HOST_CHARS_MAX: usize = 64;
 pub const CONFLICT_COST: Duration = Duration::from_millis(1);
 
 /// The collector, shared by the clients of all groups.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Stats {
-    /// By latency. The last bucket has no bound.
-    round_trips: [AtomicU64; BOUNDS + 1],
-    round_trip_us: AtomicU64,
+    round_trips: Histogram,
     cache_hits: AtomicU64,
     cache_misses: AtomicU64,
     deferred: AtomicU64,
@@ -69,13 +65,17 @@ pub struct Snapshot {
     pub objects: BTreeMap<(Option<Gfid>, String), Conflicts>,
 }
 
+impl Default for Stats {
+    fn default() -> Self {
+        let (cache_hits, cache_misses, deferred, contention) = Default::default();
+        Self { round_trips: Histogram::of_operations(), cache_hits, cache_misses, deferred, contention }
+    }
+}
+
 impl Stats {
     /// A brick has answered a request after `time`.
     pub(crate) fn round_trip(&self, time: Duration) {
-        let us = time.as_micros() as u64;
-        let bucket = (0..BOUNDS).find(|n| us <= FIRST_BOUND_US << n).unwrap_or(BOUNDS);
-        self.round_trips[bucket].fetch_add(1, Relaxed);
-        self.round_trip_us.fetch_add(us, Relaxed);
+        self.round_trips.record(time);
     }
 
     pub(crate) fn cache_hit(&self) {
@@ -105,16 +105,11 @@ impl Stats {
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let mut round_trips = 0;
-        let cumulative = self.round_trips.each_ref().map(|bucket| {
-            round_trips += bucket.load(Relaxed);
-            round_trips
-        });
-        let contention = self.contention();
+        let (round_trips, contention) = (self.round_trips.clone(), self.contention());
         Snapshot {
-            round_trips,
-            round_trip_time: Duration::from_micros(self.round_trip_us.load(Relaxed)),
-            round_trip_buckets: (0..BOUNDS).map(|n| Duration::from_micros(FIRST_BOUND_US << n)).zip(cumulative).collect(),
+            round_trips: round_trips.count(),
+            round_trip_time: Duration::from_micros(round_trips.sum_us()),
+            round_trip_buckets: round_trips.cumulative().map(|(bound_us, count)| (Duration::from_micros(bound_us), count)).collect(),
             cache_hits: self.cache_hits.load(Relaxed),
             cache_misses: self.cache_misses.load(Relaxed),
             deferred: self.deferred.load(Relaxed),

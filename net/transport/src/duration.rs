@@ -1,6 +1,15 @@
-//! Durations as Go writes them, for flags that etcd has.
+//! Durations in flags, configuration and commands.
 
 use std::time::Duration;
+
+/// Reads a duration as people type it: `90s`, `1h30m`, `1.5d`, `30min`, `2 Hours`. Case does not matter, so `M` means minutes.
+///
+/// Go's syntax comes first, because etcd's flags take fractions of any length.
+#[must_use]
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let text = text.trim().to_lowercase();
+    go_duration(&text.replace(' ', "")).or_else(|| humantime::parse_duration(&text).ok())
+}
 
 /// Nanoseconds in one of Go's units.
 fn unit_ns(unit: &str) -> Option<u64> {
@@ -51,6 +60,16 @@ fn fraction_ns(digits: &str, unit_ns: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_are_read_as_people_type_them() {
+        for (text, seconds) in
+            [("0", 0), (".5h", 1800), ("30M", 1800), ("30min", 1800), ("1d", 86_400), ("1.5d", 129_600), (" 2 Hours ", 7200)]
+        {
+            assert_eq!(parse_duration(text), Some(Duration::from_secs(seconds)), "{text}");
+        }
+        ["", "5", "soon", "-1d", "1d2", "99999999999999999999d"].into_iter().for_each(|bad| assert_eq!(parse_duration(bad), None, "{bad}"));
+    }
 
     #[test]
     fn durations_are_read_as_go_reads_them() {

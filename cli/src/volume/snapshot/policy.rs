@@ -73,7 +73,7 @@ pub(crate) enum ScheduleCommand {
         /// A volume or a directory in it
         #[arg(value_name = "VOL[/DIR]")]
         source: String,
-        /// hourly, daily, weekly, monthly, or a quoted cron line such as "*/15 * * * *"; in UTC
+        /// hourly, daily, weekly, monthly, yearly, or a quoted cron line such as "*/15 * * * *"; in UTC
         when: String,
         /// The number of its snapshots to keep
         #[arg(long, value_name = "COUNT")]

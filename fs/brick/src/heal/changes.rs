@@ -10,9 +10,10 @@
 
 use super::calls::CHUNK_BYTES;
 use super::healer::{ChangedNames, HealItem, HealPlan};
-use super::work::{join_ranges, merge_names};
+use super::work::merge_names;
 use crate::store::{BucketSet, is_valid_name};
 use crate::touches::{Touch, touches};
+use brickraft_copy::ranges;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -190,7 +191,7 @@ impl ChangeSet {
         item.data.into_iter().for_each(|extent| insert_extent(&mut known.data, extent, self.gap));
         if known.data.len() > self.limits.extents_max {
             // With room to spare, so that the next write need not join again.
-            join_ranges(&mut known.data, self.limits.extents_max - self.limits.extents_max / 4);
+            ranges::coarsen(&mut known.data, self.limits.extents_max - self.limits.extents_max / 4);
         }
         self.memory += known.data.len() * EXTENT_BYTES;
         if item.names && !item.merge {

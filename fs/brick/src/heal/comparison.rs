@@ -8,8 +8,8 @@ use super::cx::Cx;
 use super::judge::{Candidate, Integrity, Permit, Standing, judge};
 use super::repair_call::RepairCall;
 use super::wire::{self, Side};
-use super::work::join_ranges;
 use brickraft_copy::content::{ContentSum, UNREADABLE};
+use brickraft_copy::ranges;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 use std::collections::BTreeMap;
 
@@ -62,7 +62,7 @@ impl<'a> Comparison<'a> {
             }
             let differ = sums.iter().flat_map(BTreeMap::keys).filter(|chunk| sums[0].get(chunk) != sums[1].get(chunk));
             differing.extend(differ.map(|chunk| (chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES)));
-            join_ranges(&mut differing, RANGES_MAX);
+            ranges::coarsen(&mut differing, RANGES_MAX);
             match next {
                 Some(next) if next > offset => offset = next,
                 Some(_) => return Err(wire::PROTOCOL),
@@ -153,6 +153,6 @@ async fn update(cx: &Cx, permit: Permit, source: &ObjectInfo, target: &ObjectInf
     }
     let mut ranges =
         if comparison.differing.is_empty() && ours.is_readable { Vec::new() } else { [ranges, &comparison.differing].concat() };
-    join_ranges(&mut ranges, usize::MAX);
+    ranges::merge(&mut ranges);
     copy_file(cx, permit, source, Some(target), &ranges).await
 }

@@ -17,6 +17,7 @@ use super::wire::{self, Side, Window};
 use super::{rewrite, seals};
 use crate::store::seals::SealCall;
 use brickraft_copy::attr_differs;
+use brickraft_copy::ranges;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -411,7 +412,7 @@ async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectI
             // No journal lists an end that the target has lost, and it must not become a hole.
             if target.attr.kind == FileKind::File && target.attr.size < source.attr.size {
                 ranges.push((target.attr.size, source.attr.size));
-                join_ranges(&mut ranges, usize::MAX);
+                ranges::merge(&mut ranges);
             }
             if is_outdated && target.attr.kind == FileKind::File {
                 hold_range(cx, gfid, 0..target.attr.size).await?;
@@ -472,22 +473,11 @@ pub(super) fn merge_items(into: &mut BTreeMap<Gfid, HealItem>, gfid: Gfid, item:
     let known = into.entry(gfid).or_default();
     merge_names(known, &item);
     known.data.extend(item.data);
-    join_ranges(&mut known.data, usize::MAX);
+    ranges::merge(&mut known.data);
 }
 
 pub(super) const fn merge_names(known: &mut HealItem, item: &HealItem) {
     // A merge is less than the whole.
     known.merge = (known.merge || !known.names) && (item.merge || !item.names) && (known.merge || item.merge);
     known.names |= item.names;
-}
-
-/// Sorts ranges and joins those that touch; then those with the smallest gaps between them, until there are at most `max`.
-pub(super) fn join_ranges(ranges: &mut Vec<(u64, u64)>, max: usize) {
-    brickraft_copy::ranges::merge(ranges);
-    let Some(last) = ranges.len().checked_sub(max.max(1).saturating_add(1)) else { return };
-    // The position breaks ties between equal gaps.
-    let gap = |before: &(u64, u64), after: &(u64, u64)| (after.0 - before.1, after.0);
-    let mut gaps: Vec<_> = ranges.windows(2).map(|pair| gap(&pair[0], &pair[1])).collect();
-    let widest = *gaps.select_nth_unstable(last).1;
-    *ranges = ranges.chunk_by(|before, after| gap(before, after) <= widest).map(|run| (run[0].0, run[run.len() - 1].1)).collect();
 }

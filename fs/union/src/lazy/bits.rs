@@ -1,6 +1,6 @@
 //! Which blocks are there: one bit each, as the bitmap file has them. Block `k` is bit `k % 8`, counted from the lowest, of byte `k / 8`.
 
-use std::collections::BTreeMap;
+use rangemap::RangeSet;
 use std::ops::Range;
 
 /// A set of blocks. What is beyond its end is not in it.
@@ -73,8 +73,7 @@ impl Bits {
 /// Stretches of blocks. A hole in a disk of many TiB has as many blocks as there are, and is one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ranges {
-    /// End by start; they do not touch each other.
-    ranges: BTreeMap<u64, u64>,
+    ranges: RangeSet<u64>,
     blocks: u64,
 }
 
@@ -93,34 +92,21 @@ impl Ranges {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Range<u64>> {
-        self.ranges.iter().map(|(start, end)| *start..*end)
+        self.ranges.iter().cloned()
     }
 
     pub(super) fn add(&mut self, blocks: Range<u64>) {
-        let Range { mut start, mut end } = blocks;
-        if start >= end {
-            return;
+        if !blocks.is_empty() {
+            self.blocks += self.ranges.gaps(&blocks).map(|gap| gap.end - gap.start).sum::<u64>();
+            self.ranges.insert(blocks);
         }
-        // From the last one on that begins before its end, all that touch it.
-        while let Some((s, e)) = self.ranges.range(..=end).next_back().map(|(s, e)| (*s, *e)).filter(|(_, e)| *e >= start) {
-            self.ranges.remove(&s);
-            self.blocks -= e - s;
-            (start, end) = (start.min(s), end.max(e));
-        }
-        self.ranges.insert(start, end);
-        self.blocks += end - start;
     }
 
     /// Blocks from `end` on are none of them.
     pub(super) fn cut(&mut self, end: u64) {
-        for (start, stop) in self.ranges.split_off(&end) {
-            self.blocks -= stop - start;
-        }
-        if let Some(mut last) = self.ranges.last_entry()
-            && *last.get() > end
-        {
-            self.blocks -= *last.get() - end;
-            last.insert(end);
+        if end < u64::MAX {
+            self.blocks -= self.ranges.overlapping(end..u64::MAX).map(|range| range.end - range.start.max(end)).sum::<u64>();
+            self.ranges.remove(end..u64::MAX);
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use super::Bricks;
 use super::meter::Meter;
-use super::meter::counts::{Asker, Counts, KINDS, Span, Times};
+use super::meter::counts::{Asker, Counts, KINDS, Span};
 use super::meter::kind::Kind;
 use crate::profile::{BrickProfile, Info, Operation, Profile, Stats, TOP_MAX, TopBy, TopFile, What};
 use brickraft_brick::replica::BrickId;
+use brickraft_driver::histogram::Histogram;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::Gfid;
 
@@ -72,11 +73,11 @@ fn top(meter: &Meter, now: Time, what: What) -> Vec<(Gfid, TopFile)> {
 fn stats(meter: &Meter, now: Time, span: &Span) -> Stats {
     let (counts, before) = (&meter.counts, &*span.before);
     let operation = |kind: usize| {
-        let both = |of: fn(&Times) -> u64| {
+        let both = |of: fn(&Histogram) -> u64| {
             [Asker::Mount, Asker::Primary].map(|from| of(counts.times(from, kind)) - of(before.times(from, kind))).iter().sum::<u64>()
         };
         let (least_us, most_us) = span.extremes(kind);
-        let (calls, total_us) = (both(Times::calls), both(|times| times.sum_us));
+        let (calls, total_us) = (both(Histogram::count), both(Histogram::sum_us));
         Operation { name: Kind::NAMES[kind].to_owned(), calls, total_us, least_us, most_us }
     };
     let written = |counts: &Counts| counts.written_bytes.iter().sum::<u64>();

@@ -7,7 +7,7 @@ use crate::protocol::BRICK_PORT;
 use anyhow::{Context as _, Result, bail, ensure};
 use brickraft_engine::member::identity::InitialMember;
 use brickraft_net::discovery::Registry;
-use brickraft_net::duration::go_duration;
+use brickraft_net::duration::parse_duration;
 use brickraft_net::etcd::{Access, AuthSettings, WATCH_PROGRESS_INTERVAL};
 use brickraft_net::peers::Kind;
 use brickraft_net::tls::Policy;
@@ -45,7 +45,7 @@ impl AutoCompaction {
             "periodic" | "" => {
                 let time = match retention.parse::<u64>() {
                     Ok(hours) => Duration::from_secs(hours.saturating_mul(3600)),
-                    Err(_) => go_duration(retention).with_context(|| {
+                    Err(_) => parse_duration(retention).with_context(|| {
                         format!("--auto-compaction-retention {retention:?}: expected a number of hours, or a duration such as 10m")
                     })?,
                 };

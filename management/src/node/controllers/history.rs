@@ -67,8 +67,8 @@ fn of_mounts(counts: &Counts) -> Load {
     for kind in 0..KINDS {
         let place = apart.iter().position(|k| *k == kind).unwrap_or(apart.len());
         let times = counts.times(Asker::Mount, kind);
-        load.calls[place] += times.calls();
-        load.us[place] += times.sum_us;
+        load.calls[place] += times.count();
+        load.us[place] += times.sum_us();
     }
     load
 }

@@ -2,11 +2,10 @@
 
 use super::hosts::Passed;
 use super::look::{Look, Member, Own, Running, looks};
-use crate::node::bricks::meter::counts::{Asker, KINDS, Times};
+use crate::node::bricks::meter::counts::{Asker, KINDS};
 use crate::node::bricks::meter::kind::Kind;
 use crate::quota::{Gauge, Resource};
 use crate::records::BrickRecord;
-use brickraft_engine::histogram::HistogramView;
 use brickraft_net::prometheus::{Labels, Page, labels};
 use brickraft_vocabulary::fop::Errno;
 use brickraft_volume::rebalance::{Rebalance, RebalanceState};
@@ -109,9 +108,9 @@ fn operations(page: &mut Page, all: &[&Look]) {
     let mut latencies = Vec::new();
     for (brick, counts) in each(all, |running| Some(&running.counts)) {
         for (from, asker) in FROM {
-            for kind in (0..KINDS).filter(|kind| counts.times(from, *kind).calls() > 0) {
+            for kind in (0..KINDS).filter(|kind| counts.times(from, *kind).count() > 0) {
                 let labels = with(&brick, &[("from", asker), ("operation", &Kind::NAMES[kind].to_lowercase())]);
-                latencies.push((labels, in_seconds(counts.times(from, kind))));
+                latencies.push((labels, counts.times(from, kind).view()));
             }
         }
     }
@@ -130,11 +129,6 @@ fn operations(page: &mut Page, all: &[&Look]) {
         counts.errors().map(move |(errno, count)| (with(&brick, &[("error", &error_name(errno))]), count)).collect::<Vec<_>>()
     });
     page.counters("brickraft_brick_errors_total", "Failed brick operations by error. ENOENT and ENODATA are normal.", errors);
-}
-
-fn in_seconds(times: &Times) -> HistogramView {
-    let buckets = times.up_to().map(|(bound_us, count)| (bound_us as f64 / 1e6, count)).collect();
-    HistogramView { buckets, count: times.calls(), sum_s: times.sum_us as f64 / 1e6 }
 }
 
 fn heals(page: &mut Page, all: &[&Look]) {

@@ -3,7 +3,7 @@
 //! The tokens are the crate jsonwebtoken's affair; the cryptography is ring's, as TLS's is, by way of a provider that is
 //! given to that crate here.
 
-use brickraft_net_transport::duration::go_duration;
+use brickraft_net_transport::duration::parse_duration;
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::signature::{Error as SignatureError, Signer, Verifier};
@@ -117,7 +117,7 @@ impl TokenSpec {
             return Err(TokenSpecError::Missing("pub-key or priv-key"));
         }
         let wrong = |value: &String| TokenSpecError::Value { option: "ttl", value: value.clone(), why: "is not a duration such as 5m" };
-        let ttl = ttl.map_or(Ok(TTL_DEFAULT), |text| go_duration(&text).filter(|ttl| !ttl.is_zero()).ok_or_else(|| wrong(&text)))?;
+        let ttl = ttl.map_or(Ok(TTL_DEFAULT), |text| parse_duration(&text).filter(|ttl| !ttl.is_zero()).ok_or_else(|| wrong(&text)))?;
         Ok(Self::Jwt { method, public, private, ttl })
     }
 }

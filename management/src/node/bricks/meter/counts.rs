@@ -2,13 +2,11 @@
 //! see them.
 
 use super::kind::Kind;
+use brickraft_driver::histogram::Histogram;
 use brickraft_engine::types::Time;
+use std::time::Duration;
 
 pub const KINDS: usize = Kind::NAMES.len();
-/// The first bucket has what took at most so long; the bound of each next one is the double.
-const FIRST_BOUND_US: u64 = 16;
-/// The last one has no bound.
-const BUCKETS: usize = 22;
 /// Sizes of reads and writes are told apart by their power of two.
 const SIZES: usize = 32;
 /// Linux has no greater error number.
@@ -23,39 +21,11 @@ pub enum Asker {
     Primary,
 }
 
-/// How often one kind of operation took how long.
-#[derive(Clone, Copy, Default)]
-pub struct Times {
-    buckets: [u64; BUCKETS],
-    pub sum_us: u64,
-}
-
-impl Times {
-    const fn add(&mut self, us: u64) {
-        let bucket = if us <= FIRST_BOUND_US { 0 } else { ((us - 1).ilog2() - FIRST_BOUND_US.ilog2() + 1) as usize };
-        self.buckets[if bucket < BUCKETS { bucket } else { BUCKETS - 1 }] += 1;
-        self.sum_us += us;
-    }
-
-    pub fn calls(&self) -> u64 {
-        self.buckets.iter().sum()
-    }
-
-    /// Bounds in microseconds, each with the number of those that took at most so long.
-    pub fn up_to(&self) -> impl Iterator<Item = (u64, u64)> {
-        let bounds = (0..BUCKETS - 1).map(|bucket| FIRST_BOUND_US << bucket);
-        bounds.zip(self.buckets).scan(0, |all, (bound, count)| {
-            *all += count;
-            Some((bound, *all))
-        })
-    }
-}
-
 /// What one brick has done so far.
 #[derive(Clone)]
 pub struct Counts {
     /// By [`Asker`] and [`Kind`].
-    times: [[Times; KINDS]; 2],
+    times: [[Histogram; KINDS]; 2],
     pub read_bytes: u64,
     /// By [`Asker`].
     pub written_bytes: [u64; 2],
@@ -76,7 +46,7 @@ pub struct Counts {
 impl Default for Counts {
     fn default() -> Self {
         Self {
-            times: [[Times::default(); KINDS]; 2],
+            times: std::array::from_fn(|_| std::array::from_fn(|_| Histogram::of_operations())),
             read_bytes: 0,
             written_bytes: [0; 2],
             reads: [0; SIZES],
@@ -97,7 +67,7 @@ fn power(bytes: u64) -> usize {
 impl Counts {
     /// An operation was carried out.
     pub fn add(&mut self, from: Asker, kind: Kind, us: u64, bytes: u64) {
-        self.times[from as usize][kind as usize].add(us);
+        self.times[from as usize][kind as usize].record(Duration::from_micros(us));
         match kind {
             Kind::Read => {
                 self.read_bytes += bytes;
@@ -118,7 +88,7 @@ impl Counts {
         }
     }
 
-    pub const fn times(&self, from: Asker, kind: usize) -> &Times {
+    pub const fn times(&self, from: Asker, kind: usize) -> &Histogram {
         &self.times[from as usize][kind]
     }
 
@@ -171,10 +141,10 @@ mod tests {
             counts.add(Asker::Mount, Kind::Write, us, 4096);
         }
         let times = counts.times(Asker::Mount, Kind::Write as usize);
-        let all: Vec<_> = times.up_to().collect();
+        let all: Vec<_> = times.cumulative().collect();
         assert_eq!(all[..3], [(16, 2), (32, 4), (64, 5)]);
         assert_eq!(all.last(), Some(&(16 << 20, 6)));
-        assert_eq!((times.calls(), counts.written_bytes), (8, [8 * 4096, 0]));
+        assert_eq!((times.count(), counts.written_bytes), (8, [8 * 4096, 0]));
         assert_eq!(counts.sizes_since(&Counts::default()), [(4096, 0, 8)]);
     }
 }

@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn what_is_carried_out_for_mounts_is_counted_once() {
         let (mut meter, gfid) = (Meter::new(1, Time(0)), Gfid::ROOT);
-        let calls = |meter: &Meter, kind| meter.counts.times(Asker::Mount, kind as usize).calls();
+        let calls = |meter: &Meter, kind| meter.counts.times(Asker::Mount, kind as usize).count();
         meter.asked(Time(10), &asks(1, 7, Fop::Read { gfid, offset: 0, len: 9 }, b""));
         meter.asked(Time(11), &asks(2, 7, Fop::Write { gfid, offset: 0 }, b"four"));
         meter.asked(Time(12), &asks(3, 0, Fop::StatFs, b""));

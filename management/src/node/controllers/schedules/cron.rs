@@ -1,98 +1,49 @@
 //! The five time fields of crontab(5), in UTC. Times are seconds since 1970.
 
-use anyhow::{Context as _, Result, bail, ensure};
-use std::ops::RangeInclusive;
-use time::OffsetDateTime;
+use anyhow::{Result, anyhow, bail, ensure};
+use chrono::{DateTime, Utc};
+use croner::parser::CronParser;
 
-const DAY_S: u64 = 86_400;
-/// February 29 can be eight years away.
-const DAYS_MAX: usize = 8 * 366;
 const LINE_BYTES_MAX: usize = 255;
-const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
-const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
+const WORDS: [&str; 7] = ["hourly", "daily", "midnight", "weekly", "monthly", "yearly", "annually"];
 
-/// Each field is a set of bits.
 #[derive(Debug)]
-pub struct Cron {
-    minutes: u64,
-    hours: u64,
-    days: u64,
-    months: u64,
-    weekdays: u64,
-    /// Both day fields are restricted, so a match of one is enough.
-    is_either_day: bool,
-}
+pub struct Cron(croner::Cron);
 
 impl Cron {
     pub fn parse(text: &str) -> Result<Self> {
         ensure!(text.len() <= LINE_BYTES_MAX, "a cron line has at most {LINE_BYTES_MAX} bytes");
-        let line = match text.trim_start_matches('@') {
-            "hourly" => "0 * * * *",
-            "daily" => "0 0 * * *",
-            "weekly" => "0 0 * * 0",
-            "monthly" => "0 0 1 * *",
-            _ => text,
+        let word = text.trim().trim_start_matches('@').to_ascii_lowercase();
+        let (line, needs_both_days) = match text.split_whitespace().collect::<Vec<_>>()[..] {
+            [_] if WORDS.contains(&&*word) => (format!("@{word}"), false),
+            // As in cron, one of the two day fields is enough only if neither begins with a star.
+            [_, _, days, _, weekdays] => (text.to_owned(), days.starts_with('*') || weekdays.starts_with('*')),
+            _ => bail!("{text:?} must be hourly, daily, weekly, monthly, yearly, or a quoted cron line: \"MINUTE HOUR DAY MONTH WEEKDAY\""),
         };
-        let [minutes, hours, days, months, weekdays] = line.split_whitespace().collect::<Vec<_>>()[..] else {
-            bail!("{text:?} must be hourly, daily, weekly, monthly, or a quoted cron line: \"MINUTE HOUR DAY MONTH WEEKDAY\"");
-        };
-        let cron = Self {
-            minutes: field("minute", minutes, 0..=59, &[])?,
-            hours: field("hour", hours, 0..=23, &[])?,
-            days: field("day", days, 1..=31, &[])?,
-            months: field("month", months, 1..=12, &MONTHS)?,
-            weekdays: field("weekday", weekdays, 0..=7, &WEEKDAYS).map(|bits| bits | (bits >> 7))?,
-            is_either_day: !days.starts_with('*') && !weekdays.starts_with('*'),
-        };
+        let parser = CronParser::builder().sloppy_ranges(true).dom_and_dow(needs_both_days).build();
+        let invalid = |e| anyhow!("invalid cron line {text:?}: {e} Each field is *, N, N-M, */STEP or a list of them");
+        let cron = Self(parser.parse(&line).map_err(invalid)?);
         ensure!(cron.next(0) < u64::MAX, "the cron line {text:?} matches no date");
         Ok(cron)
     }
 
     /// The first slot after `time`, or `u64::MAX`.
     pub fn next(&self, time: u64) -> u64 {
-        self.days((time / DAY_S..).take(DAYS_MAX)).flat_map(|day| self.slots(day)).find(|slot| *slot > time).unwrap_or(u64::MAX)
+        date(time).and_then(|date| seconds(self.0.find_next_occurrence(&date, false).ok()?)).unwrap_or(u64::MAX)
     }
 
     /// The last slot up to `time`, or 0.
     pub fn latest(&self, time: u64) -> u64 {
-        self.days((0..=time / DAY_S).rev().take(DAYS_MAX)).flat_map(|day| self.slots(day).rev()).find(|slot| *slot <= time).unwrap_or(0)
-    }
-
-    fn days(&self, days: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
-        days.filter(|day| {
-            let Ok(date) = OffsetDateTime::from_unix_timestamp((day * DAY_S).cast_signed()) else { return false };
-            let (day, weekday) = (has(self.days, date.day()), has(self.weekdays, date.weekday().number_days_from_sunday()));
-            has(self.months, date.month().into()) && if self.is_either_day { day || weekday } else { day && weekday }
-        })
-    }
-
-    fn slots(&self, day: u64) -> impl DoubleEndedIterator<Item = u64> {
-        let set = |bits| (0..60).filter(move |n| has(bits, *n)).map(u64::from);
-        set(self.hours).flat_map(move |hour| set(self.minutes).map(move |minute| day * DAY_S + hour * 3600 + minute * 60))
+        date(time).and_then(|date| seconds(self.0.find_previous_occurrence(&date, true).ok()?)).unwrap_or(0)
     }
 }
 
-const fn has(bits: u64, n: u8) -> bool {
-    (bits >> n) & 1 == 1
+fn date(seconds: u64) -> Option<DateTime<Utc>> {
+    DateTime::from_timestamp(seconds.try_into().ok()?, 0)
 }
 
-fn field(what: &str, text: &str, range: RangeInclusive<usize>, names: &[&str]) -> Result<u64> {
-    let (min, max) = (*range.start(), *range.end());
-    let value = |word: &str| {
-        let named = names.iter().position(|name| name.eq_ignore_ascii_case(word)).map(|at| at + min);
-        named.or_else(|| word.parse().ok()).filter(|n| range.contains(n))
-    };
-    let item = |item: &str| {
-        let (span, step) = item.split_once('/').unwrap_or((item, "1"));
-        let (first, last) = match span.split_once('-') {
-            Some((first, last)) => (value(first)?, value(last)?),
-            None if span == "*" => (min, max),
-            None => value(item).map(|only| (only, only))?,
-        };
-        (first..=last).step_by(step.parse().ok().filter(|step| (1..=max).contains(step))?).map(|n| 1_u64 << n).reduce(|a, b| a | b)
-    };
-    let bits = text.split(',').try_fold(0, |bits, text| Some(bits | item(text)?));
-    bits.with_context(|| format!("invalid {what} {text:?} in the cron line: use *, N, N-M, */STEP or a list of them, from {min} to {max}"))
+fn seconds(date: DateTime<Utc>) -> Option<u64> {
+    date.timestamp().try_into().ok()
 }
 
 #[cfg(test)]
@@ -106,16 +57,23 @@ mod tests {
         let now = 1_798_797_600;
         for (line, latest, next) in [
             ("hourly", "2027.01.01-10.00", "2027.01.01-11.00"),
+            ("Daily", "2027.01.01-00.00", "2027.01.02-00.00"),
+            ("@midnight", "2027.01.01-00.00", "2027.01.02-00.00"),
             ("@weekly", "2026.12.27-00.00", "2027.01.03-00.00"),
+            ("@yearly", "2027.01.01-00.00", "2028.01.01-00.00"),
             ("0 0 * * 7", "2026.12.27-00.00", "2027.01.03-00.00"),
+            ("0 */24 * * *", "2027.01.01-00.00", "2027.01.02-00.00"),
+            ("5/15 * * * *", "2027.01.01-09.50", "2027.01.01-10.05"),
+            ("0 2 * * sat-sun", "2026.12.27-02.00", "2027.01.02-02.00"),
             ("*/25 8-9 * * Mon-fri", "2027.01.01-09.50", "2027.01.04-08.00"),
             ("5,7 1 30 * sat", "2026.12.30-01.07", "2027.01.02-01.05"),
+            ("0 0 */2 * mon", "2026.12.21-00.00", "2027.01.11-00.00"),
             ("0 0 29 feb *", "2024.02.29-00.00", "2028.02.29-00.00"),
         ] {
             let cron = Cron::parse(line).unwrap();
             assert_eq!([cron.latest(now), cron.next(now)].map(timestamp), [latest, next].map(|slot| format!("{slot}.00")), "{line}");
         }
-        for bad in ["", "often", "* * * *", "60 * * * *", "*/0 * * * *", "*/90 * * * *", "5/2 * * * *", "9-3 * * * *", "0 0 30 2 *"] {
+        for bad in ["", "often", "@reboot", "* * * *", "* * * * * *", "60 * * * *", "*/0 * * * *", "*/90 * * * *", "0 0 30 2 *"] {
             assert!(Cron::parse(bad).is_err(), "{bad}");
         }
     }

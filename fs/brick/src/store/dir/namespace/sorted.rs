@@ -1,11 +1,10 @@
-//! An external merge sort of gfids, whose result can be read from any position.
+//! Sorted gfids, which can be read from any position. Many of them stay in a temporary file.
 
 use crate::store::dir::sys::Res;
+use brickraft_engine::internal::sort::{Block, Sorter};
 use brickraft_vocabulary::fop::{Errno, Gfid};
-use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::Write;
-use std::os::unix::fs::FileExt;
+use std::io;
 
 /// Gfids that are sorted in memory. (Few in tests, so that they use files too.)
 const RUN_MAX: usize = if cfg!(test) { 300 } else { 1 << 14 };
@@ -15,37 +14,30 @@ const BLOCK_MAX: usize = 256;
 /// Gfids in ascending order. Duplicates are kept.
 pub enum Sorted {
     InMemory(Vec<Gfid>),
-    InFile(File, Vec<Block>),
-}
-
-/// A part of a sorted run in a file.
-pub struct Block {
-    last: Gfid,
-    offset: u64,
-    bytes: u32,
-    crc: u32,
+    /// Each block with its last gfid.
+    InFile(File, Vec<(Gfid, Block)>),
 }
 
 impl Sorted {
     /// `temp_file` is called only if there are many.
-    pub fn collect(gfids: impl Iterator<Item = Res<Gfid>>, temp_file: impl Fn() -> Res<File>) -> Res<Self> {
-        let mut gfids = gfids.fuse();
-        let mut next_run = || {
-            let mut run = gfids.by_ref().take(RUN_MAX).collect::<Res<Vec<_>>>()?;
-            run.sort_unstable();
-            Res::Ok(run)
-        };
-        let mut run = next_run()?;
-        if run.len() < RUN_MAX {
-            return Ok(Self::InMemory(run));
+    pub fn collect(mut gfids: impl Iterator<Item = Res<Gfid>>, temp_file: impl Fn() -> io::Result<File>) -> Res<Self> {
+        let mut first = gfids.by_ref().take(RUN_MAX).collect::<Res<Vec<_>>>()?;
+        if first.len() < RUN_MAX {
+            first.sort_unstable();
+            return Ok(Self::InMemory(first));
         }
-        let (scratch, mut runs) = (temp_file()?, Vec::new());
-        while !run.is_empty() {
-            runs.push(append_run(&scratch, run.into_iter().map(Ok))?);
-            run = next_run()?;
+        let mut sorter = Sorter::new(2 * RUN_MAX * size_of::<Gfid>());
+        for gfid in first.into_iter().map(Ok).chain(gfids) {
+            sorter.push(&[&gfid?.0], &temp_file)?;
         }
-        let file = temp_file()?;
-        let blocks = append_run(&file, merge(runs.iter().map(|run| read_run(&scratch, run)).collect())?)?;
+        let (mut sorted, file, mut blocks, mut block) = (sorter.finish()?, temp_file()?, Vec::new(), Vec::new());
+        while let Some(gfid) = sorted.pop()? {
+            let last = Gfid(gfid.try_into().expect("only gfids were added"));
+            block.push(last.0);
+            if block.len() == BLOCK_MAX || sorted.peek().is_none() {
+                blocks.push((last, Block::append(&file, std::mem::take(&mut block).as_flattened())?));
+            }
+        }
         Ok(Self::InFile(file, blocks))
     }
 
@@ -63,52 +55,28 @@ impl Sorted {
         match self {
             Self::InMemory(gfids) => Ok(gfids[gfids.partition_point(is_passed)..].iter().copied().take(max).collect()),
             Self::InFile(file, blocks) => {
-                let rest = read_run(file, &blocks[blocks.partition_point(|block| is_passed(&block.last))..]);
+                let rest = blocks[blocks.partition_point(|(last, _)| is_passed(last))..].iter().flat_map(|(_, block)| read(file, block));
                 rest.skip_while(|gfid| gfid.as_ref().is_ok_and(is_passed)).take(max).collect()
             }
         }
     }
 }
 
-fn append_run(mut file: &File, mut gfids: impl Iterator<Item = Res<Gfid>>) -> Res<Vec<Block>> {
-    let (mut offset, mut blocks) = (file.metadata()?.len(), Vec::new());
-    loop {
-        let block = gfids.by_ref().take(BLOCK_MAX).map(|gfid| Ok(gfid?.0)).collect::<Res<Vec<_>>>()?;
-        let (Some(last), bytes) = (block.last(), block.as_flattened()) else { return Ok(blocks) };
-        file.write_all(bytes)?;
-        blocks.push(Block { last: Gfid(*last), offset, bytes: bytes.len() as u32, crc: crc32fast::hash(bytes) });
-        offset += bytes.len() as u64;
-    }
-}
-
-fn read_run(file: &File, blocks: &[Block]) -> impl Iterator<Item = Res<Gfid>> {
-    blocks.iter().flat_map(move |block| {
-        let mut bytes = vec![0; block.bytes as usize];
-        let is_intact = file.read_exact_at(&mut bytes, block.offset).is_ok() && crc32fast::hash(&bytes) == block.crc;
-        if is_intact { bytes.as_chunks().0.iter().map(|gfid| Ok(Gfid(*gfid))).collect() } else { vec![Err(Errno::EIO)] }
-    })
-}
-
-fn merge(mut runs: Vec<impl Iterator<Item = Res<Gfid>>>) -> Res<impl Iterator<Item = Res<Gfid>>> {
-    let count = runs.len();
-    let mut head_of = move |run: usize| runs[run].next().map(|gfid| Res::Ok((gfid?, run)));
-    let mut heads = (0..count).filter_map(&mut head_of).collect::<Res<BTreeSet<_>>>()?;
-    Ok(std::iter::from_fn(move || {
-        let (gfid, run) = heads.pop_first()?;
-        Some(head_of(run).transpose().map(|next| heads.extend(next)).map(|()| gfid))
-    }))
+fn read(file: &File, block: &Block) -> Vec<Res<Gfid>> {
+    block.read(file).map_or_else(|_| vec![Err(Errno::EIO)], |bytes| bytes.as_chunks().0.iter().map(|gfid| Ok(Gfid(*gfid))).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::FileExt;
 
     fn gfid(n: usize) -> Gfid {
         Gfid((n as u128).to_be_bytes())
     }
 
     fn sorted(count: usize) -> Sorted {
-        Sorted::collect((0..count).map(|n| Ok(gfid(n * 7919 % count))), || Ok(tempfile::tempfile()?)).unwrap()
+        Sorted::collect((0..count).map(|n| Ok(gfid(n * 7919 % count))), tempfile::tempfile).unwrap()
     }
 
     #[test]

@@ -1,4 +1,6 @@
 //! How often something took how long. Counting is two relaxed additions.
+//!
+//! Metrics need fixed bounds and many threads count at once, so this is no HDR histogram. The benchmarks use those.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -34,7 +36,20 @@ impl Default for Histogram {
     }
 }
 
+impl Clone for Histogram {
+    fn clone(&self) -> Self {
+        let copy = |count: &AtomicU64| AtomicU64::new(count.load(Ordering::Relaxed));
+        Self { bounds_us: self.bounds_us.clone(), buckets: self.buckets.iter().map(copy).collect(), sum_us: copy(&self.sum_us) }
+    }
+}
+
 impl Histogram {
+    /// For file operations: from 16 microseconds to 17 seconds.
+    #[must_use]
+    pub fn of_operations() -> Self {
+        Self::doubling(16, 21)
+    }
+
     /// With these upper bounds of its buckets, in microseconds, ascending.
     pub fn new(bounds_us: impl IntoIterator<Item = u64>) -> Self {
         let bounds_us: Box<[u64]> = bounds_us.into_iter().collect();
@@ -55,16 +70,32 @@ impl Histogram {
         self.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
+    /// How many were counted.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).sum()
+    }
+
+    /// How long they took together, in microseconds.
+    #[must_use]
+    pub fn sum_us(&self) -> u64 {
+        self.sum_us.load(Ordering::Relaxed)
+    }
+
+    /// The bounds in microseconds, each with the number of those that took at most so long.
+    pub fn cumulative(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.bounds_us.iter().zip(&self.buckets).scan(0, |count, (bound, bucket)| {
+            *count += bucket.load(Ordering::Relaxed);
+            Some((*bound, *count))
+        })
+    }
+
     /// What was counted so far.
     #[must_use]
     pub fn view(&self) -> HistogramView {
-        let mut count = 0;
-        let mut buckets = Vec::with_capacity(self.bounds_us.len());
-        for (i, bucket) in self.buckets.iter().enumerate() {
-            count += bucket.load(Ordering::Relaxed);
-            buckets.extend(self.bounds_us.get(i).map(|bound| (*bound as f64 / 1e6, count)));
-        }
-        HistogramView { buckets, count, sum_s: self.sum_us.load(Ordering::Relaxed) as f64 / 1e6 }
+        let buckets = self.cumulative().map(|(bound_us, count)| (bound_us as f64 / 1e6, count)).collect();
+        // The count is read last, so no bucket exceeds it.
+        HistogramView { buckets, count: self.count(), sum_s: self.sum_us() as f64 / 1e6 }
     }
 }
 
