@@ -20,6 +20,7 @@ mod etcd;
 mod etcd_flags;
 mod flag_order;
 mod flags;
+mod jobs;
 mod kubernetes;
 mod log;
 mod log_outputs;
@@ -107,6 +108,8 @@ enum Command {
     Dev(DevArgs),
     /// Show cluster health and suggested fixes; exit code 0 (well), 1 (degraded) or 2 (in danger)
     Status(status::StatusArgs),
+    /// List background jobs with their progress, time left and last error
+    Jobs,
     /// Check this machine for performance and safety problems, and suggest fixes
     Doctor(doctor::DoctorArgs),
     /// Run a server
@@ -258,6 +261,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, launcher: &dyn Launcher) ->
             Ok(code) => return code,
             Err(e) => Err(e),
         },
+        Command::Jobs => jobs::run(&context),
         Command::Csi(args) => csi::run(args, cli.credential),
         Command::Kubernetes(command) => kubernetes::run(&context, &command),
         Command::Config(command) => config::run(&context, &command),

@@ -26,4 +26,4 @@ pub use brickraft_management_protocol::{
     address, client, level, profile, protocol, quota, records, snapshot, snapshot_job, speaker, survey,
 };
 #[doc(hidden)]
-pub use brickraft_management_protocol::{geo, incident, pool, snapshot_policy, snapshot_report, split_brain, writer};
+pub use brickraft_management_protocol::{geo, incident, internal, pool, snapshot_policy, snapshot_report, split_brain, writer};

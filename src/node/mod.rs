@@ -11,7 +11,7 @@ mod splice;
 mod transport;
 mod web;
 
-use brickraft_management::node::{admin, figures, keys, lookup, redact, survey};
+use brickraft_management::node::{admin, figures, keys, lookup, survey};
 pub(crate) use brickraft_management::node::{data_dir, join};
 
 pub use brickraft_management::node::ServerConfig;

@@ -8,17 +8,15 @@ pub(crate) use text::size;
 use super::Context_;
 use anyhow::Result;
 use brickraft_management::address::{host_of, is_loopback};
-use brickraft_management::incident::Incident;
+use brickraft_management::internal::status::{ClusterStatus, Verdict};
 use brickraft_management::node::ServerConfig;
 use brickraft_management::node::join::is_member;
-use brickraft_management::pool::PoolReport;
 use brickraft_management::protocol::{Ask, AskError, ask_as, with_port};
-use brickraft_management::snapshot_report::SnapshotReport;
-use brickraft_management::survey::{Finding, Kind, Remedy, Severity, Survey, Verdict, is_packaged, judge, plain, start_line};
+use brickraft_management::survey::{Finding, Kind, Remedy, Severity, is_packaged, plain, start_line};
 use clap::Args;
 use here::Here;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -36,39 +34,25 @@ pub(crate) struct StatusArgs {
     watch: bool,
 }
 
-/// The answer to [`Ask::Survey`].
-#[derive(Debug, Serialize, Deserialize)]
-struct Answer {
-    #[serde(flatten)]
-    survey: Survey,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pool: Option<PoolReport>,
-    #[serde(default, skip_serializing_if = "SnapshotReport::is_empty")]
-    snapshots: SnapshotReport,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    incidents: Vec<Incident>,
-    /// What the server has found in records that the survey does not include.
-    #[serde(default, skip_serializing)]
-    findings: Vec<Finding>,
-}
-
-impl Answer {
-    fn verdict(&self) -> Verdict {
-        Verdict::of([judge(&self.survey).findings, self.findings.clone(), self.snapshots.findings()].concat())
-    }
-}
-
 /// What is printed.
 #[derive(Debug, Serialize)]
 struct Report {
     /// What it comes to.
     verdict: Verdict,
     /// The facts; `None`: nobody told them.
-    cluster: Option<Answer>,
+    cluster: Option<ClusterStatus>,
     /// Volumes and unions that are mounted on this host.
     mounted_here: Vec<Here>,
     /// The server that answered.
     asked: Option<String>,
+}
+
+impl Report {
+    /// `brickraft jobs` prints the jobs.
+    fn of(mut status: ClusterStatus, mounted_here: Vec<Here>, asked: String) -> Self {
+        status.jobs = None;
+        Self { verdict: status.take_verdict(), cluster: Some(status), mounted_here, asked: Some(asked) }
+    }
 }
 
 pub(crate) fn run(c: &Context_, args: &StatusArgs) -> Result<ExitCode> {
@@ -109,10 +93,10 @@ fn is_read() -> bool {
 fn report(c: &Context_) -> Report {
     let (told, mounted_here) = std::thread::scope(|scope| {
         let here = scope.spawn(here::look);
-        (ask_as::<Answer>(&c.speaker, &c.server, &Ask::Survey, ANSWER), here.join().unwrap_or_default())
+        (ask_as::<ClusterStatus>(&c.speaker, &c.server, &Ask::Survey, ANSWER), here.join().unwrap_or_default())
     });
     let mut silent = match told {
-        Ok(answer) => return Report { verdict: answer.verdict(), cluster: Some(answer), mounted_here, asked: Some(c.server.clone()) },
+        Ok(answer) => return Report::of(answer, mounted_here, c.server.clone()),
         Err(e) => vec![(c.server.clone(), e)],
     };
     let of_mounts: BTreeSet<String> = mounted_here.iter().flat_map(Here::servers).map(with_port).collect();
@@ -124,7 +108,7 @@ fn report(c: &Context_) -> Report {
         }
         for (other, told) in ask_all(c, &others) {
             match told {
-                Ok(answer) => return Report { verdict: answer.verdict(), cluster: Some(answer), mounted_here, asked: Some(other) },
+                Ok(answer) => return Report::of(answer, mounted_here, other),
                 Err(e) => silent.push((other, e)),
             }
         }
@@ -133,7 +117,7 @@ fn report(c: &Context_) -> Report {
 }
 
 /// Asks several servers in parallel.
-fn ask_all(c: &Context_, servers: &[&String]) -> Vec<(String, Result<Answer, AskError>)> {
+fn ask_all(c: &Context_, servers: &[&String]) -> Vec<(String, Result<ClusterStatus, AskError>)> {
     std::thread::scope(|scope| {
         let ask = |server: &&String| {
             let server = (*server).clone();

@@ -1,11 +1,12 @@
 //! The screen.
 
+use super::Report;
 use super::here::Here;
-use super::{Answer, Report};
 use crate::print::table;
 use brickraft_fs::volume::rebalance::RebalanceState;
 use brickraft_management::incident::Incident;
-use brickraft_management::survey::{BrickState, Finding, Heal, Server, Severity, Survey, Volume};
+use brickraft_management::internal::status::{ClusterStatus, Finding};
+use brickraft_management::survey::{BrickState, Heal, Server, Severity, Survey, Volume};
 use std::collections::BTreeSet;
 
 /// Names of mounts' hosts in a line, at most.
@@ -14,7 +15,7 @@ const HOSTS_MAX: usize = 4;
 /// `usual` is the server that is asked first.
 pub(super) fn report(r: &Report, usual: &str) -> String {
     let mut parts = vec![findings(&r.verdict.state, &r.verdict.findings)];
-    if let Some(Answer { survey, pool, snapshots, incidents, .. }) = &r.cluster {
+    if let Some(ClusterStatus { survey, pool, snapshots, incidents, .. }) = &r.cluster {
         parts.extend([reported(incidents), servers(survey), volumes(survey), heals(survey), moves(survey)]);
         parts.extend(crate::volume::snapshot::status::sections(snapshots));
         parts.extend(pool.iter().flat_map(crate::racks::status));
@@ -154,17 +155,12 @@ fn mounted(here: &[Here]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickraft_management::survey::{Kind, Remedy};
+    use brickraft_management::survey::Remedy;
 
     #[test]
     fn the_verdict_comes_first_and_a_line_to_type_once() {
-        let finding = |severity, what: &str| Finding {
-            severity,
-            kind: Kind::ServerAway,
-            what: what.into(),
-            volumes: Vec::new(),
-            remedies: vec![Remedy::on("h2", "brickraft server")],
-        };
+        let start = Remedy::on("h2", "brickraft server");
+        let finding = |severity, what: &str| Finding::new(severity, "server-away", what.into(), Vec::new(), vec![start.clone()]);
         let text = findings("degraded", &[finding(Severity::Degraded, "h2 does not answer"), finding(Severity::Degraded, "rep: one copy")]);
         assert_eq!(text, "DEGRADED\n!  h2 does not answer\n      on h2: brickraft server\n!  rep: one copy\n");
         assert_eq!([size(57_200_000_000), size(40_000_000), size(3_100_000_000_000)], ["57.2 GB", "40.0 MB", "3.1 TB"]);

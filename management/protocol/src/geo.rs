@@ -4,7 +4,8 @@ mod session;
 
 pub use session::{Peer, Point, Position, Role, Round, Schedule, Session, SyncState, Verdict};
 
-use crate::protocol::{ANSWER_TIMEOUT, AskError, Secret, call_encoded, decode, within_frame};
+use crate::internal::request::send;
+use crate::protocol::{ANSWER_TIMEOUT, AskError, Secret};
 use crate::records::ClusterView;
 use crate::speaker::Speaker;
 use brickraft_brick::replica::BrickId;
@@ -51,8 +52,7 @@ pub enum GeoRequest {
 impl GeoRequest {
     /// Sends it from a thread that may block.
     pub fn send<T: DeserializeOwned>(&self, speaker: &Speaker, address: &str) -> Result<T, AskError> {
-        let request = within_frame("request", serde_json::to_vec(self).expect("plain data")).map_err(AskError::Refused)?;
-        decode(address, &call_encoded(speaker, address, &request, ANSWER_TIMEOUT)?)
+        send(self, speaker, address, ANSWER_TIMEOUT)
     }
 }
 

@@ -11,6 +11,8 @@ pub mod client;
 pub mod geo;
 #[doc(hidden)]
 pub mod incident;
+#[doc(hidden)]
+pub mod internal;
 pub mod level;
 pub mod migration;
 #[doc(hidden)]
@@ -20,8 +22,6 @@ pub mod protocol;
 pub mod quota;
 pub mod records;
 pub mod recovery;
-#[doc(hidden)]
-pub mod request;
 pub mod snapshot;
 pub mod snapshot_job;
 #[doc(hidden)]

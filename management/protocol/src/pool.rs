@@ -1,6 +1,7 @@
 //! Racks, spares and maintenance: their record, requests and reports. Servers before 0.4.0 ignore the record and refuse the requests.
 
-use crate::protocol::{ANSWER_TIMEOUT, Ask, AskError, call_encoded, decode, within_frame};
+use crate::internal::request::send;
+use crate::protocol::{ANSWER_TIMEOUT, AskError};
 use crate::speaker::Speaker;
 use brickraft_brick::replica::BrickId;
 use brickraft_engine::types::NodeId;
@@ -13,7 +14,7 @@ use std::fmt;
 pub const POOL_KEY: &str = "pool/settings";
 
 /// A spare's directory is marked as an empty brick of this volume ID. So no release uses it for anything else, and a missing disk shows.
-/// As the volume of [`Ask::BrickDetail`], it selects a server's spares.
+/// As the volume of [`Ask::BrickDetail`](crate::protocol::Ask::BrickDetail), it selects a server's spares.
 pub const SPARE_VOLUME: &str = "00000000000000000000000000000001";
 
 /// All settings are one record, so that a replacement commits only if none has changed since it was planned.
@@ -78,7 +79,7 @@ impl fmt::Display for Spare {
     }
 }
 
-/// Encoded like an [`Ask`]. `SpareList` is answered by a [`PoolReport`].
+/// Encoded like an [`Ask`](crate::protocol::Ask). `SpareList` is answered by a [`PoolReport`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "kebab-case")]
 pub enum PoolRequest {
@@ -93,17 +94,11 @@ pub enum PoolRequest {
 impl PoolRequest {
     /// Sends it from a thread that may block.
     pub fn send(&self, speaker: &Speaker, address: &str) -> Result<Value, AskError> {
-        let request = serde_json::to_vec(self).map_err(|e| e.to_string()).and_then(|json| within_frame("request", json));
-        decode(address, &call_encoded(speaker, address, &request.map_err(AskError::Refused)?, ANSWER_TIMEOUT)?)
-    }
-
-    /// A request that is permitted exactly when this one is. The settings can lead to changes of the store's members.
-    pub fn checked_as(&self) -> Ask {
-        if matches!(self, Self::SpareList) { Ask::PoolList } else { Ask::PeerDetach { host: String::new(), force: false } }
+        send(self, speaker, address, ANSWER_TIMEOUT)
     }
 }
 
-/// The field `pool` in the answer to [`Ask::Survey`], once the pool has a [`PoolRecord`].
+/// The field `pool` in the answer to [`Ask::Survey`](crate::protocol::Ask::Survey), once the pool has a [`PoolRecord`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolReport {

@@ -27,7 +27,7 @@
 //! `etcdctl del --prefix ""` cannot delete a volume, and the cluster's own writes do not move the revisions that clients
 //! see.
 //!
-//! A volume has 65,536 buckets, and its record a table that says which replica group has which (`fs/volume/src/placement.rs`).
+//! A volume has 65,536 buckets, and its record a table that says which replica group has which (`fs/volume/src/config/buckets/mod.rs`).
 
 #[doc(hidden)]
 pub mod encoding;

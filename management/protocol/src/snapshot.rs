@@ -2,7 +2,8 @@
 //!
 //! A name is unique within its volume, whatever the scope: `.snaps` lists the snapshots of all enclosing scopes side by side.
 
-use crate::protocol::{ANSWER_TIMEOUT, AskError, call_encoded, decode, within_frame};
+use crate::internal::request::send;
+use crate::protocol::{ANSWER_TIMEOUT, AskError};
 use crate::speaker::Speaker;
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::project::ProjectId;
@@ -225,7 +226,6 @@ impl SnapshotRequest {
     /// # Errors
     /// The server's refusal, or that it cannot be reached.
     pub fn send(&self, speaker: &Speaker, address: &str) -> Result<Vec<SnapshotRecord>, AskError> {
-        let request = within_frame("request", serde_json::to_vec(self).expect("plain data")).map_err(AskError::Refused)?;
-        decode(address, &call_encoded(speaker, address, &request, ANSWER_TIMEOUT)?)
+        send(self, speaker, address, ANSWER_TIMEOUT)
     }
 }

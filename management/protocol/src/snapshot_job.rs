@@ -1,13 +1,13 @@
 //! The records and requests of `volume snapshot restore`, `clone` and `diff`.
 
-use crate::protocol::{ANSWER_TIMEOUT, AskError, call_encoded, decode, within_frame};
+use crate::internal::request::send;
+use crate::protocol::{ANSWER_TIMEOUT, AskError};
 use crate::snapshot::SnapshotRecord;
 use crate::speaker::Speaker;
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::project::{ProjectId, split_source};
 use brickraft_volume::apply::WHOLE_VOLUME;
 pub use brickraft_volume::apply::{Difference, Progress};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// What a job does.
@@ -179,18 +179,13 @@ pub struct DiffPage {
     pub next: Option<u64>,
 }
 
-fn send<T: DeserializeOwned>(request: &impl Serialize, speaker: &Speaker, address: &str) -> Result<T, AskError> {
-    let request = within_frame("request", serde_json::to_vec(request).expect("plain data")).map_err(AskError::Refused)?;
-    decode(address, &call_encoded(speaker, address, &request, ANSWER_TIMEOUT)?)
-}
-
 impl JobRequest {
     /// Sends it from a thread that may block.
     ///
     /// # Errors
     /// The server's refusal, or that it cannot be reached.
     pub fn send(&self, speaker: &Speaker, address: &str) -> Result<Vec<Job>, AskError> {
-        send(self, speaker, address)
+        send(self, speaker, address, ANSWER_TIMEOUT)
     }
 }
 
@@ -200,6 +195,6 @@ impl DiffRequest {
     /// # Errors
     /// The server's refusal, or that it cannot be reached.
     pub fn send(&self, speaker: &Speaker, address: &str) -> Result<DiffPage, AskError> {
-        send(self, speaker, address)
+        send(self, speaker, address, ANSWER_TIMEOUT)
     }
 }

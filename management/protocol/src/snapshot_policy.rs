@@ -1,6 +1,7 @@
 //! The limits and schedules of snapshots: their records and requests. Servers before 0.4.0 ignore the records and refuse the requests.
 
-use crate::protocol::{ANSWER_TIMEOUT, Ask, AskError, call_encoded, decode, within_frame};
+use crate::internal::request::send;
+use crate::protocol::{ANSWER_TIMEOUT, AskError};
 use crate::records::ClusterView;
 use crate::snapshot::SCOPE_SNAPSHOTS_MAX;
 use crate::speaker::Speaker;
@@ -110,7 +111,7 @@ impl Schedule {
     }
 }
 
-/// Encoded like an [`Ask`]. No `volume` means all. The requests about schedules are answered with a list of [`Schedule`]s.
+/// Encoded like an [`Ask`](crate::protocol::Ask). No `volume` means all. The requests about schedules are answered with a list of [`Schedule`]s.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "kebab-case")]
 pub enum PolicyRequest {
@@ -144,16 +145,6 @@ pub enum PolicyRequest {
 impl PolicyRequest {
     /// Sends it from a thread that may block.
     pub fn send<T: DeserializeOwned>(&self, speaker: &Speaker, address: &str) -> Result<T, AskError> {
-        let request = within_frame("request", serde_json::to_vec(self).expect("plain data")).map_err(AskError::Refused)?;
-        decode(address, &call_encoded(speaker, address, &request, ANSWER_TIMEOUT)?)
-    }
-
-    /// A request that is permitted exactly when this one is. The server checks separately who may see paths.
-    pub fn checked_as(&self) -> Ask {
-        match self {
-            Self::SnapshotConfig { set, .. } if *set == SnapshotConfig::default() => Ask::VolumeList,
-            Self::SnapshotScheduleList { .. } | Self::SnapshotStatus { .. } => Ask::VolumeList,
-            _ => Ask::CredentialList,
-        }
+        send(self, speaker, address, ANSWER_TIMEOUT)
     }
 }

@@ -1,6 +1,7 @@
 //! What `status`, the metrics and the web page show of snapshots and geo-replication. Its size does not grow with the number of snapshots.
 
-use crate::survey::{Finding, Kind, Remedy, Severity};
+use crate::internal::status::Finding;
+use crate::survey::{Remedy, Severity};
 use brickraft_vocabulary::project::ProjectId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -104,41 +105,44 @@ impl SnapshotReport {
         self.volumes.is_empty() && self.jobs.is_empty() && self.geo_replication.is_empty()
     }
 
-    /// [`Kind`] cannot grow, so all background work that fails is `MoveStalled`.
+    /// What `status` reports of it.
     pub fn findings(&self) -> Vec<Finding> {
-        let stalled = |volume: &str, what: String, command: String| Finding {
-            severity: Severity::Degraded,
-            kind: Kind::MoveStalled,
-            what: format!("{volume}: {what}"),
-            volumes: vec![volume.to_owned()],
-            remedies: vec![Remedy::anywhere(format!("brickraft volume {command}"))],
+        let found = |code, volume: &str, what: String, command: String| {
+            let look = Remedy::anywhere(format!("brickraft volume {command}"));
+            Finding::new(Severity::Degraded, code, format!("{volume}: {what}"), vec![volume.to_owned()], vec![look])
         };
         let mut findings = Vec::new();
         for VolumeSnapshots { volume, schedules, failing_schedules, schedule_error, scopes_near_limit, .. } in &self.volumes {
             if let Some(error) = schedule_error {
                 let what = format!("snapshot schedules are failing ({failing_schedules} of {schedules}; retried every minute): {error}");
-                let mut finding = stalled(volume, what, format!("snapshot schedule list {volume}"));
+                let mut finding = found("schedule-failing", volume, what, format!("snapshot schedule list {volume}"));
                 let delete = Remedy::anywhere(format!("brickraft volume snapshot schedule delete NAME volume {volume}"));
                 finding.remedies.push(delete.when("a schedule is no longer needed"));
                 findings.push(finding);
             }
             if *scopes_near_limit > 0 {
                 let what = format!("directories with more snapshots than snap-max-soft-limit: {scopes_near_limit}");
-                let finding = stalled(volume, what, format!("snapshot status {volume}"));
-                findings.push(Finding { severity: Severity::Note, kind: Kind::Quota, ..finding });
+                let finding = found("snapshot-limit", volume, what, format!("snapshot status {volume}"));
+                findings.push(Finding { severity: Severity::Note, ..finding });
             }
         }
         // One for each volume.
         let failing: BTreeMap<_, _> = self.jobs.iter().filter_map(|job| Some((&job.volume, job.error.as_ref()?))).collect();
         for (volume, error) in failing {
-            findings.push(stalled(volume, format!("a restore or clone is not progressing: {error}"), "snapshot jobs".into()));
+            findings.push(found(
+                "restore-failing",
+                volume,
+                format!("a restore or clone is not progressing: {error}"),
+                "snapshot jobs".into(),
+            ));
         }
         for session @ GeoSummary { volume, peer, error, .. } in &self.geo_replication {
             let problem = error.as_ref().map(|error| format!("is failing: {error}"));
             if let Some(problem) = problem.or_else(|| session.is_overdue.then(|| "is falling behind".into())) {
                 let age = session.age_s.map(|age| format!("; the target's data is {age} s old")).unwrap_or_default();
                 let what = format!("geo-replication with {peer} {problem}{age}");
-                findings.push(stalled(volume, what, format!("geo-replication {volume} status detail")));
+                let code = if error.is_some() { "geo-replication-failing" } else { "geo-replication-behind" };
+                findings.push(found(code, volume, what, format!("geo-replication {volume} status detail")));
             }
         }
         findings

@@ -1,11 +1,12 @@
 //! `volume heal NAME split-brain source-brick`: the operator's choice among copies whose attributes or names are in doubt.
 
-use crate::protocol::{ANSWER_TIMEOUT, Ask, AskError, call_encoded, decode, within_frame};
+use crate::internal::request::send;
+use crate::protocol::{ANSWER_TIMEOUT, AskError};
 use crate::speaker::Speaker;
 use brickraft_brick::replica::BrickId;
 use serde::{Deserialize, Serialize};
 
-/// Encoded like an [`Ask`], and answered with a [`Remaining`]. It is repeated until nothing is left.
+/// Encoded like an [`Ask`](crate::protocol::Ask), and answered with a [`Remaining`]. It is repeated until nothing is left.
 /// `path` selects one object, as `status` names it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "kebab-case")]
@@ -34,13 +35,6 @@ impl SourceRequest {
     /// # Errors
     /// The server's refusal, or that it cannot be reached.
     pub fn send(&self, speaker: &Speaker, address: &str) -> Result<Remaining, AskError> {
-        let request = within_frame("request", serde_json::to_vec(self).expect("plain data")).map_err(AskError::Refused)?;
-        decode(address, &call_encoded(speaker, address, &request, ANSWER_TIMEOUT)?)
-    }
-
-    /// A request that is permitted exactly when this one is.
-    pub fn checked_as(&self) -> Ask {
-        let name = if let Self::VolumeChooseSource { name, .. } = self { name.clone() } else { String::new() };
-        Ask::VolumeHeal { name, full: true }
+        send(self, speaker, address, ANSWER_TIMEOUT)
     }
 }

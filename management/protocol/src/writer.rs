@@ -4,7 +4,8 @@
 //! A writer that leaves a challenge unanswered for its timeout is *evicted*: all bricks refuse its session from then on. Each change is a
 //! compare-and-swap, so a delayed request undoes nothing, and no clocks are compared.
 
-use crate::protocol::{AskError, call_encoded, decode, within_frame};
+use crate::internal::request::send;
+use crate::protocol::AskError;
 use crate::speaker::Speaker;
 use brickraft_vocabulary::key::SessionKey;
 use serde::{Deserialize, Serialize};
@@ -93,8 +94,7 @@ impl WriterRequest {
     /// # Errors
     /// The server's refusal, or that it cannot be reached.
     pub fn send(&self, speaker: &Speaker, address: &str, timeout: Duration) -> Result<State, AskError> {
-        let request = within_frame("request", serde_json::to_vec(self).expect("plain data")).map_err(AskError::Refused)?;
-        decode(address, &call_encoded(speaker, address, &request, timeout)?)
+        send(self, speaker, address, timeout)
     }
 }
 

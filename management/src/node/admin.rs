@@ -19,15 +19,15 @@ use super::controllers::schedules::Scheduler;
 use super::controllers::sessions::SessionCleaner;
 use super::controllers::snapshot_jobs::JobRunner;
 use super::controllers::snapshots::coordinator::Coordinator;
-use super::security::{Caller, Clients, Keys, OpenPortWarning};
+use super::security::{Caller, Clients, Keys, OpenPortWarning, is_secure};
 use crate::protocol::Ask;
-use crate::snapshot_report::SnapshotReport;
 use crate::survey::Survey;
 use anyhow::Result;
 use brickraft_driver::LocalFuture;
 use brickraft_driver::task::{self, Guard};
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::types::NodeId;
+use brickraft_management_protocol::internal::status::ClusterStatus;
 use brickraft_net::frame::Preface;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -88,20 +88,29 @@ impl Admin {
         task::spawn(keeper::run(cx.config.clone(), node, bricks.clone()));
         let (load, records, ledgers) = (Recorder::of_bricks(bricks.clone()), Rc::default(), Rc::<Ledgers>::default());
         let snapshots = Coordinator::new(cx.clone(), Rc::clone(&records));
-        task::spawn(Rebalancer(cx.clone(), BTreeMap::new(), snapshots.clone()).run());
+        task::spawn(Rebalancer(cx.clone(), BTreeMap::new(), snapshots.clone()).run(cluster.services()));
         let labeller = Rc::new(Labeller { cx: cx.clone(), records: Rc::clone(&records), checked: Default::default() });
-        let maintainer = Maintainer { cx: cx.clone(), bricks: bricks.clone(), labeller: labeller.clone(), threads: BTreeMap::new() };
+        let maintainer = Maintainer {
+            cx: cx.clone(),
+            bricks: bricks.clone(),
+            labeller: labeller.clone(),
+            threads: BTreeMap::new(),
+            services: BTreeMap::new(),
+        };
         let site = Site { cx: cx.clone(), keys: keys.clone(), projects: Rc::clone(&records) };
         let _jobs = [
-            task::spawn(GeoSupervisor(site, BTreeMap::new()).run_watching(Some(cluster.changes()))).guard(),
-            task::spawn(maintainer.run()).guard(),
-            task::spawn(SessionCleaner { cluster: cluster.clone(), compacted: 0 }.run()).guard(),
-            task::spawn(snapshots.clone().run()).guard(),
-            task::spawn(JobRunner(cx.clone(), BTreeMap::new()).run_watching(Some(cluster.changes()))).guard(),
-            task::spawn(Replacer::new(cx.clone()).run()).guard(),
-            task::spawn(Scheduler::new(cx.clone(), snapshots.clone()).run()).guard(),
-            task::spawn(OpenPortWarning(cx.clone(), keys.clone()).run()).guard(),
-            task::spawn(ProjectSupervisor::new(labeller, bricks.clone(), ledgers.clone()).run_watching(Some(cluster.changes()))).guard(),
+            task::spawn(GeoSupervisor(site, BTreeMap::new()).run_watching(cluster.services(), Some(cluster.changes()))).guard(),
+            task::spawn(maintainer.run(cluster.services())).guard(),
+            task::spawn(SessionCleaner { cluster: cluster.clone(), compacted: 0 }.run(cluster.services())).guard(),
+            task::spawn(snapshots.clone().run(cluster.services())).guard(),
+            task::spawn(JobRunner(cx.clone(), BTreeMap::new()).run_watching(cluster.services(), Some(cluster.changes()))).guard(),
+            task::spawn(Replacer::new(cx.clone()).run(cluster.services())).guard(),
+            task::spawn(Scheduler::new(cx.clone(), snapshots.clone()).run(cluster.services())).guard(),
+            task::spawn(OpenPortWarning(cx.clone(), keys.clone()).run(cluster.services())).guard(),
+            task::spawn(
+                ProjectSupervisor::new(labeller, bricks.clone(), ledgers.clone()).run_watching(cluster.services(), Some(cluster.changes())),
+            )
+            .guard(),
         ];
         let acceptor = Acceptor { cluster, keys: keys.clone(), bricks: bricks.clone(), clients: clients.clone() };
         let host = HostSurveyor { cx: cx.clone(), keys, bricks: bricks.clone(), clients: clients.clone(), ledgers: ledgers.clone(), load };
@@ -148,10 +157,10 @@ impl Admin {
         self.commands.answer(ask, caller, seen_by).await
     }
 
-    /// The state of all snapshots and geo-replication sessions. It may name files.
+    /// The facts and the verdict, with each server's load in the last hour, for a caller without a credential.
     #[doc(hidden)]
-    pub fn snapshot_report(&self) -> LocalFuture<'_, SnapshotReport> {
-        Box::pin(super::commands::survey::snapshots::report(&self.cx, None, false))
+    pub fn public_status(&self) -> LocalFuture<'_, Result<ClusterStatus>> {
+        self.commands.status(!is_secure(&self.cx.cluster.view(), self.keys()))
     }
 
     /// The state of the whole cluster, with each server's load in the last hour.

@@ -3,8 +3,10 @@
 use super::surveyor::Surveyor;
 use crate::node::figures::Recorder;
 use crate::node::survey::clock_s;
-use crate::survey::{History, Survey, Verdict};
+use crate::survey::{History, Survey};
 use brickraft_engine::types::NodeId;
+use brickraft_management::internal::jobs::JobStatus;
+use brickraft_management::internal::status::Verdict;
 use brickraft_management::snapshot_report::SnapshotReport;
 use brickraft_net::etcd::web::Report;
 use bytes::Bytes;
@@ -22,6 +24,7 @@ struct ClusterReport {
     /// `None`: nobody told the facts.
     cluster: Option<Survey>,
     snapshots: Option<SnapshotReport>,
+    jobs: Vec<JobStatus>,
     /// False for a server that was started as `etcd`.
     has_bricks: bool,
 }
@@ -79,8 +82,9 @@ impl Reporter {
     async fn make(&mut self) -> Reports {
         // Others have a second to write a step down.
         let until = History::step(clock_s().saturating_sub(1));
-        let (verdict, facts) = self.surveyor.survey().await;
-        let (mut cluster, snapshots) = facts.unzip();
+        let (verdict, mut status) = self.surveyor.survey().await;
+        let jobs = status.as_mut().and_then(|status| status.jobs.take()).unwrap_or_default();
+        let (mut cluster, snapshots) = status.map(|status| (status.survey, status.snapshots)).unzip();
         for (server, told) in cluster.as_mut().map(Survey::take_loads).unwrap_or_default() {
             self.volumes.entry(server).or_default().update(told);
         }
@@ -96,7 +100,11 @@ impl Reporter {
             store: self.store.history(),
             volumes: has_bricks.then(|| History::sum(self.volumes.values())),
         };
-        Reports { cluster: json(&ClusterReport { verdict, cluster, snapshots, has_bricks }), load: json(&load), ready: Instant::now() }
+        Reports {
+            cluster: json(&ClusterReport { verdict, cluster, snapshots, jobs, has_bricks }),
+            load: json(&load),
+            ready: Instant::now(),
+        }
     }
 }
 

@@ -1,12 +1,11 @@
 //! Where the page's facts and their verdict come from.
 
 use crate::node::admin::Admin;
-use crate::node::redact::disclose;
 use crate::node::survey::survey_etcd;
-use crate::survey::{Finding, Kind, Remedy, Severity, Survey, Verdict, judge, judge_etcd};
+use crate::survey::{Finding, Kind, Remedy, Severity, judge_etcd};
 use anyhow::{Context, Result};
 use brickraft_engine::member::MemberHandle;
-use brickraft_management::snapshot_report::SnapshotReport;
+use brickraft_management::internal::status::{ClusterStatus, Verdict};
 use brickraft_net::peers::PeerTls;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,12 +16,10 @@ const ANSWER: Duration = Duration::from_secs(5);
 /// The reporter alone asks, and waits for its answer.
 const ASKED_MAX: usize = 1;
 
-type Facts = (Survey, SnapshotReport);
-
 /// The member's end of the way to the management thread.
-pub(in crate::node) type Asking = mpsc::Sender<oneshot::Sender<Result<Facts>>>;
+pub(in crate::node) type Asking = mpsc::Sender<oneshot::Sender<Result<ClusterStatus>>>;
 /// The other end.
-pub(in crate::node) type Asked = mpsc::Receiver<oneshot::Sender<Result<Facts>>>;
+pub(in crate::node) type Asked = mpsc::Receiver<oneshot::Sender<Result<ClusterStatus>>>;
 
 pub(in crate::node) fn channel() -> (Asking, Asked) {
     mpsc::channel(ASKED_MAX)
@@ -38,16 +35,16 @@ pub(in crate::node) enum Surveyor {
 
 impl Surveyor {
     /// The verdict, and the facts if there are any.
-    pub(super) async fn survey(&self) -> (Verdict, Option<Facts>) {
+    pub(super) async fn survey(&self) -> (Verdict, Option<ClusterStatus>) {
         match self {
             Self::Etcd(member, tls) => {
                 let survey = survey_etcd(member, tls.as_ref()).await;
-                (judge_etcd(&survey), Some((survey, SnapshotReport::default())))
+                let (verdict, mut status) = (Verdict::of(judge_etcd(&survey).findings), ClusterStatus::default());
+                status.survey = survey;
+                (verdict, Some(status))
             }
             Self::Bricks(bricks) => match ask(bricks).await {
-                Ok((survey, snapshots)) => {
-                    (Verdict::of([judge(&survey).findings, snapshots.findings()].concat()), Some((survey, snapshots)))
-                }
+                Ok(mut status) => (status.take_verdict(), Some(status)),
                 Err(e) => {
                     let what = format!("Cluster state unknown: {e}");
                     let remedies = vec![Remedy::anywhere("brickraft --server ANOTHER-HOST status")];
@@ -59,7 +56,7 @@ impl Surveyor {
     }
 }
 
-async fn ask(bricks: &Asking) -> Result<Facts> {
+async fn ask(bricks: &Asking) -> Result<ClusterStatus> {
     let (to, answer) = oneshot::channel();
     // What is not sent is not answered either.
     let _ = bricks.try_send(to);
@@ -70,10 +67,6 @@ async fn ask(bricks: &Asking) -> Result<Facts> {
 pub(in crate::node) async fn answer(admin: Rc<Admin>, mut asked: Asked) {
     while let Some(to) = asked.recv().await {
         // Viewers are users of the store at most; they have no credential of the cluster.
-        let (survey, snapshots) = tokio::join!(admin.survey_with_load(), admin.snapshot_report());
-        let _ = to.send(survey.map(|survey| {
-            let is_open = !survey.secure;
-            (disclose(survey, is_open), disclose(snapshots, is_open))
-        }));
+        let _ = to.send(admin.public_status().await);
     }
 }

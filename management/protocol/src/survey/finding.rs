@@ -16,6 +16,17 @@ pub enum Severity {
     Danger,
 }
 
+impl Severity {
+    /// The state of a cluster whose worst finding has it.
+    pub(crate) const fn state(self) -> &'static str {
+        match self {
+            Self::Note => "well",
+            Self::Degraded => "degraded",
+            Self::Danger => "in danger",
+        }
+    }
+}
+
 impl From<Severity> for ExitCode {
     fn from(severity: Severity) -> Self {
         match severity {
@@ -156,11 +167,7 @@ impl Verdict {
     #[must_use]
     pub fn of(mut findings: Vec<Finding>) -> Self {
         findings.sort_by_key(|f| std::cmp::Reverse(f.severity));
-        let state = match findings.first().map_or(Severity::Note, |f| f.severity) {
-            Severity::Note => "well",
-            Severity::Degraded => "degraded",
-            Severity::Danger => "in danger",
-        };
+        let state = findings.first().map_or(Severity::Note, |f| f.severity).state();
         Self { state: state.to_owned(), findings }
     }
 

@@ -10,7 +10,7 @@ mod finding;
 mod load;
 mod look;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod verdict;
 
 pub use finding::{Finding, Kind, Remedy, Severity, Verdict};

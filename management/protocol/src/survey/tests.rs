@@ -27,7 +27,7 @@ fn copy(server: usize) -> Brick {
 }
 
 /// `h1` leads `servers` servers; the first ones have a copy of `rep` each.
-fn well(servers: usize, copies: usize) -> Survey {
+pub(crate) fn well(servers: usize, copies: usize) -> Survey {
     let server = |n: usize| {
         let brick = HostBrick { id: n as BrickId, incarnation: Some(1), serves: n == 1, disk: disk("/data", 50), ..HostBrick::default() };
         let machine = Host {

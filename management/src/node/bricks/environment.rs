@@ -1,5 +1,6 @@
 //! What a brick's thread gets from its server, and the changes of records that it can request.
 
+use crate::node::context::Registry;
 use crate::node::context::{Cluster, DiskCalls, Network};
 use crate::records::ClusterView;
 use brickraft_brick::heal::scrub::Hasher;
@@ -30,6 +31,7 @@ pub(super) struct Environment {
     pub(super) flow_control: Arc<FlowControl>,
     /// The thread that reads files for all scrubbers. It starts with the first file.
     pub(super) hasher: Arc<OnceLock<std::io::Result<Hasher>>>,
+    pub(super) services: Registry,
 }
 
 impl Environment {

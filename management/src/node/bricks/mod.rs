@@ -93,6 +93,7 @@ impl Bricks {
             security: pool.guard.clone(),
             flow_control: Arc::default(),
             hasher: Arc::default(),
+            services: cluster.services(),
         };
         let this = Rc::new(Self {
             cluster,
@@ -103,7 +104,9 @@ impl Bricks {
             lease: Cell::new(Time(0)),
             is_stopping: Cell::new(false),
         });
-        task::spawn(Reconciler { bricks: this.clone(), before: Arc::default() }.run_watching(Some(this.cluster.changes())));
+        task::spawn(
+            Reconciler { bricks: this.clone(), before: Arc::default() }.run_watching(this.cluster.services(), Some(this.cluster.changes())),
+        );
         this
     }
 
@@ -248,6 +251,7 @@ struct Reconciler {
 }
 
 impl Worker for Reconciler {
+    const NAME: &'static str = "brick-starter";
     /// How often a brick that got no thread is tried again.
     const INTERVAL: Duration = Duration::from_secs(5);
 

@@ -196,7 +196,7 @@ impl Runner {
             label: RefCell::default(),
             label_revision: Cell::default(),
             links: RefCell::default(),
-            _scrub: task::spawn(scrubber.run()).guard(),
+            _scrub: task::spawn(scrubber.run(self.env.services.clone())).guard(),
         });
         self.open.replace(Rc::downgrade(&open));
         let sessions = BrickSessionStore::new(self.env.clone(), record.clone(), volume.id.clone());

@@ -3,6 +3,8 @@
 
 use super::environment::Environment;
 use super::handle::Shared;
+use crate::node::context::Subject;
+use crate::node::context::failure::Permanent;
 use crate::node::context::{PEER_ANSWER, Progress, Worker, ask_over};
 use crate::protocol::Ask;
 use crate::records::ClusterView;
@@ -32,6 +34,10 @@ fn pace(view: &ClusterView, id: BrickId) -> Option<(Pace, u64)> {
     Some((Pace { rest: scrub.rest, every: scrub.every }, scrub.rate))
 }
 
+fn without_hasher(e: &std::io::Error) -> Permanent {
+    Permanent(anyhow::anyhow!("file contents are not verified; restart the server: start the scrubber thread: {e}"))
+}
+
 /// Scrubs a brick for as long as it is open.
 pub(super) struct Scrubber {
     pub env: Environment,
@@ -41,7 +47,12 @@ pub(super) struct Scrubber {
 }
 
 impl Worker for Scrubber {
+    const NAME: &'static str = "scrubber";
     const INTERVAL: Duration = PAUSE_MAX;
+
+    fn subject(&self) -> Subject {
+        Subject::Brick(self.id)
+    }
 
     async fn work(&mut self) -> Result<Progress> {
         let Self { env, id, server, .. } = self;
@@ -49,6 +60,7 @@ impl Worker for Scrubber {
         for gfid in server.with_core(|core, _, _| core.take_unverified()).unwrap_or_default() {
             report_damage(env, *id, gfid).await;
         }
+        env.hasher.get().map(|started| started.as_ref().map_err(without_hasher)).transpose()?;
         let job = match server.with_core(|core, now, wall| (core.next_to_read(now, wall, pace), now)) {
             None => return Ok(Progress::Done),
             Some((Next::File(job), _)) => job,
@@ -57,13 +69,7 @@ impl Worker for Scrubber {
         if server.with_core(|core, _, _| core.files().file_to_scrub(job.gfid)).flatten().is_none() {
             return Ok(Progress::Done);
         }
-        let hasher = match env.hasher.get_or_init(Hasher::start) {
-            Ok(hasher) => hasher.clone(),
-            Err(e) => {
-                tracing::error!(%e, "cannot start the scrubber thread; file contents will not be verified");
-                return Ok(Progress::Done);
-            }
-        };
+        let hasher = env.hasher.get_or_init(Hasher::start).as_ref().map_err(without_hasher)?.clone();
         if job.needs_content_sum() && self.is_unlike_signature(&hasher, &job, rate).await {
             report_damage(&self.env, self.id, job.gfid).await;
         } else {

@@ -4,29 +4,28 @@ use super::geo::GeoCommands;
 use super::snapshots::SnapshotCommands;
 use super::survey::host::HostSurveyor;
 use super::{
-    groups, health, levels, migration, options, peers, placement, pool, quorum, quota, recover, replace, secure, snapshot_diff,
-    snapshot_jobs, snapshot_policy, split_brain, survey, usage, volumes, writers,
+    groups, health, levels, migration, options, peers, placement, pool, quota, recover, replace, secure, snapshot_diff, snapshot_jobs,
+    snapshot_policy, split_brain, survey, usage, volumes, writers,
 };
 use crate::level::LevelRequest;
-use crate::migrate::agent_call::{AgentCall, encode_answer};
+use crate::migrate::agent_call::encode_answer;
 use crate::node::context::{Context, JoinFile, exists, join, value};
 use crate::node::controllers::geo::side::Site;
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::projects::reports::Ledgers;
 use crate::node::controllers::snapshots::coordinator::Coordinator;
-use crate::node::security::{Caller, Clients, Keys, Proof, access, check_store_access, disclose, is_secure};
+use crate::node::security::{Caller, Clients, Keys, Proof, authorize, disclose, is_secure};
 use crate::pool::{POOL_KEY, PoolRequest};
 use crate::profile::What;
 use crate::protocol::{Ask, JoinRequest, within_frame};
 use crate::racks::report::report;
-use crate::snapshot_job::{DiffRequest, JobRequest};
-use crate::snapshot_policy::PolicyRequest;
-use crate::split_brain::SourceRequest;
+use crate::snapshot_job::JobRequest;
 use crate::survey::Survey;
 use anyhow::{Result, anyhow, bail, ensure};
 use brickraft_brick::replica::AdminRequest;
 use brickraft_driver::{LocalFuture, task};
-use brickraft_management_protocol::request::Request;
+use brickraft_management_protocol::internal::request::Request;
+use brickraft_management_protocol::internal::status::ClusterStatus;
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::split_source;
@@ -63,37 +62,23 @@ impl Commands {
         let bricks = surveyor.bricks.clone();
         let site = Site { cx: cx.clone(), keys: keys.clone(), projects: records.clone() };
         let geo = GeoCommands { site, bricks: bricks.clone(), receivers: Default::default() };
-        let snapshots = SnapshotCommands { cx: cx.clone(), keys: keys.clone(), clients: clients.clone(), bricks, coordinator };
+        let snapshots = SnapshotCommands { cx: cx.clone(), bricks, coordinator };
         Self { cx, keys, clients, ledgers, records, surveyor, snapshots, diffs, geo, usage, migrations, restart, one_at_a_time }
     }
 
     pub fn survey(&self) -> LocalFuture<'_, Result<Survey>> {
-        Box::pin(survey::survey_with_load(&self.cx, &self.keys, &self.surveyor))
+        Box::pin(async { Ok(survey::survey_with_load(&self.cx, &self.keys, &self.surveyor).await?.0) })
+    }
+
+    /// The facts and the verdict, with each server's load in the last hour. `may_see_names`: the names of files are not redacted.
+    pub fn status(&self, may_see_names: bool) -> LocalFuture<'_, Result<ClusterStatus>> {
+        Box::pin(survey::status(&self.cx, &self.keys, &self.surveyor, may_see_names))
     }
 
     pub fn answer_json<'a>(&'a self, request: &'a [u8], caller: &'a Caller, seen_by: SocketAddr) -> LocalFuture<'a, Vec<u8>> {
         Box::pin(async move {
-            let encode = |result: Result<Value, String>| serde_json::to_vec(&result).expect("plain data");
             let answer = match Request::decode(request) {
-                Ok(Request::Agent(call)) => encode_answer(Box::pin(self.call_agent(call, caller)).await),
-                Ok(Request::Ask(ask)) => encode(self.answer(ask, caller, seen_by).await),
-                Ok(Request::Diff(request)) => encode(Box::pin(self.diff(request, caller)).await.map_err(|e| format!("{e:#}"))),
-                Ok(Request::Job(request)) => encode(Box::pin(self.snapshot_job(request, caller)).await.map_err(|e| format!("{e:#}"))),
-                Ok(Request::Geo(request, attachment)) => Box::pin(self.geo.answer(request, attachment, caller)).await,
-                Ok(Request::Level(request)) => encode(Box::pin(self.set_level(request, caller)).await.map_err(|e| format!("{e:#}"))),
-                Ok(Request::Policy(request)) => encode(Box::pin(self.dispatch_policy(request, caller)).await.map_err(|e| format!("{e:#}"))),
-                Ok(Request::Pool(request)) => encode(Box::pin(self.dispatch_pool(request, caller)).await.map_err(|e| format!("{e:#}"))),
-                Ok(Request::Source(request)) => encode(Box::pin(self.choose_source(request, caller)).await.map_err(|e| format!("{e:#}"))),
-                Ok(Request::Writer(request)) => {
-                    let state = Box::pin(writers::answer(&self.cx, &self.clients, request, caller)).await;
-                    encode(state.and_then(value).map_err(|e| format!("{e:#}")))
-                }
-                Ok(Request::Snapshot(request)) => {
-                    encode(Box::pin(self.snapshots.answer(request, caller)).await.map_err(|e| format!("{e:#}")))
-                }
-                Ok(Request::BrickSnapshots(call)) => {
-                    encode(Box::pin(self.snapshots.call_brick(call, caller)).await.map_err(|e| format!("{e:#}")))
-                }
+                Ok(request) => self.answer_encoded(request, caller, seen_by).await.unwrap_or_else(|e| encode(Err(format!("{e:#}")))),
                 Err(invalid) => encode(Err(invalid)),
             };
             within_frame("answer", answer).unwrap_or_else(|refusal| encode(Err(refusal)))
@@ -102,44 +87,49 @@ impl Commands {
 
     pub fn answer<'a>(&'a self, ask: Ask, caller: &'a Caller, seen_by: SocketAddr) -> LocalFuture<'a, Result<Value, String>> {
         Box::pin(async move {
-            let (_turn, placed) = (self.admit(&ask, caller).await.map_err(|e| e.to_string())?, placement::placed_volume(&ask));
-            let answer = self.dispatch(ask, caller, seen_by).await.map_err(|e| format!("{e:#}"))?;
-            Ok(if let Some(name) = placed { placement::warn_of_colocation(&self.cx, &name, answer).await } else { answer })
+            let _turn = self.admit(&Request::Ask(ask.clone()), caller).await.map_err(|e| format!("{e:#}"))?;
+            self.answer_ask(ask, caller, seen_by).await.map_err(|e| format!("{e:#}"))
         })
     }
 
     /// Every request passes these checks. One that changes peers or volumes then waits for its turn.
-    async fn admit(&self, ask: &Ask, caller: &Caller) -> Result<Option<MutexGuard<'_, ()>>> {
-        access::check(ask, caller, &self.cx.cluster.view(), &self.keys)?;
-        check_store_access(&self.cx, ask, caller)?;
-        migration::check(ask, &self.cx.cluster.view())?;
-        Ok(if changes_layout(ask) { Some(self.one_at_a_time.lock().await) } else { None })
+    async fn admit(&self, request: &Request, caller: &Caller) -> Result<Option<MutexGuard<'_, ()>>> {
+        authorize(request.access(), caller, &self.cx, &self.keys, &self.clients).await?;
+        migration::check(request, &self.cx.cluster.view())?;
+        Ok(if changes_layout(request) { Some(self.one_at_a_time.lock().await) } else { None })
     }
 
-    async fn call_agent(&self, call: AgentCall, caller: &Caller) -> Result<brickraft_migrate::Poll> {
-        self.admit(&Ask::MigrationAgent { call: call.clone() }, caller).await?;
-        self.migrations.route_agent_call(&self.cx, call, caller).await
-    }
-
-    async fn diff(&self, request: DiffRequest, caller: &Caller) -> Result<Value> {
-        self.snapshots.require_administrator(caller)?;
-        value(self.diffs.answer(&self.cx, &self.records, request).await?)
-    }
-
-    async fn snapshot_job(&self, request: JobRequest, caller: &Caller) -> Result<Value> {
-        self.snapshots.require_administrator(caller)?;
-        let _turn = match &request {
-            JobRequest::SnapshotClone { target, .. } => {
-                let name = split_source(target).0.to_owned();
-                self.admit(&Ask::VolumeCreate { name, replica: 1, bricks: Vec::new(), force: false }, caller).await?
+    async fn answer_encoded(&self, request: Request, caller: &Caller, seen_by: SocketAddr) -> Result<Vec<u8>> {
+        let _turn = self.admit(&request, caller).await?;
+        let Self { cx, records, surveyor, .. } = self;
+        let answer = match request {
+            // These answers can have attachments.
+            Request::Agent(call) => return Ok(encode_answer(Box::pin(self.migrations.route_agent_call(cx, call, caller)).await)),
+            Request::Geo(request, attachment) => return Ok(Box::pin(self.geo.answer(request, attachment, caller)).await),
+            Request::Ask(ask) => Box::pin(self.answer_ask(ask, caller, seen_by)).await?,
+            Request::Diff(request) => value(Box::pin(self.diffs.answer(cx, records, request)).await?)?,
+            Request::Job(request) => value(Box::pin(snapshot_jobs::answer(cx, records, request)).await?)?,
+            Request::Level(request) => Box::pin(self.set_level(request)).await?,
+            Request::Policy(request) => {
+                Box::pin(snapshot_policy::answer(surveyor, records, request, async |volume| self.may_see_names(caller, volume).await))
+                    .await?
             }
-            _ => None,
+            Request::Pool(request) => Box::pin(self.dispatch_pool(request)).await?,
+            Request::Source(request) => value(Box::pin(split_brain::answer(cx, &surveyor.bricks, request)).await?)?,
+            Request::Writer(request) => value(Box::pin(writers::answer(cx, &self.clients, request, caller)).await?)?,
+            Request::Snapshot(request) => Box::pin(self.snapshots.answer(request)).await?,
+            Request::BrickSnapshots(call) => Box::pin(self.snapshots.call_brick(call)).await?,
         };
-        value(snapshot_jobs::answer(&self.cx, &self.records, request).await?)
+        Ok(encode(Ok(answer)))
     }
 
-    async fn set_level(&self, request: LevelRequest, caller: &Caller) -> Result<Value> {
-        let _turn = self.admit(&request.checked_as(), caller).await?;
+    async fn answer_ask(&self, ask: Ask, caller: &Caller, seen_by: SocketAddr) -> Result<Value> {
+        let placed = placement::placed_volume(&ask);
+        let answer = self.dispatch(ask, caller, seen_by).await?;
+        Ok(if let Some(name) = placed { placement::warn_of_colocation(&self.cx, &name, answer).await } else { answer })
+    }
+
+    async fn set_level(&self, request: LevelRequest) -> Result<Value> {
         match request {
             LevelRequest::VolumeCreateAtLevel { name, replica, bricks, force, level } => {
                 let answer = volumes::volume_create(&self.cx, &name, replica, &bricks, force, Some(level)).await?;
@@ -152,8 +142,8 @@ impl Commands {
         }
     }
 
-    async fn dispatch_pool(&self, request: PoolRequest, caller: &Caller) -> Result<Value> {
-        let (_turn, cx) = (self.admit(&request.checked_as(), caller).await?, &self.cx);
+    async fn dispatch_pool(&self, request: PoolRequest) -> Result<Value> {
+        let cx = &self.cx;
         match request {
             PoolRequest::PeerSetRack { host, rack } => pool::set_rack(cx, &host, rack.as_deref()).await,
             PoolRequest::PeerMaintenance { host, seconds } => pool::set_maintenance(cx, &host, seconds).await,
@@ -164,34 +154,22 @@ impl Commands {
         }
     }
 
-    async fn choose_source(&self, request: SourceRequest, caller: &Caller) -> Result<Value> {
-        self.admit(&request.checked_as(), caller).await?;
-        value(split_brain::answer(&self.cx, &self.surveyor.bricks, request).await?)
+    async fn answer_status(&self, caller: &Caller) -> Result<Value> {
+        let (view, may_see_names) = (self.cx.cluster.view(), self.may_see_names(caller, None).await);
+        let mut status = self.status(may_see_names).await?;
+        status.survey.take_loads();
+        if may_see_names {
+            let incidents = crate::node::controllers::sessions::incidents(&self.cx.cluster).await.unwrap_or_default();
+            status.incidents = incidents.into_iter().map(|(incident, _)| incident).collect();
+        }
+        status.pool = (view.revision(POOL_KEY) != 0 || !view.volumes.is_empty()).then(|| report(&view, &status.survey));
+        value(status)
     }
 
-    async fn dispatch_policy(&self, request: PolicyRequest, caller: &Caller) -> Result<Value> {
-        self.admit(&request.checked_as(), caller).await?;
-        snapshot_policy::answer(&self.surveyor, &self.records, request, async |volume| self.may_see_names(caller, volume).await).await
-    }
-
-    async fn status(&self, caller: &Caller) -> Result<Value> {
-        let (view, snapshots) = (self.cx.cluster.view(), Box::pin(survey::snapshots::report(&self.cx, None, false)));
-        let (survey, snapshots) = futures_util::future::join(self.survey(), snapshots).await;
-        let (mut survey, may_see_names) = (survey?, self.may_see_names(caller, None).await);
-        survey.take_loads();
-        let survey = disclose(survey, may_see_names);
-        let mut answer = value(&survey)?;
-        answer["findings"] = value(quorum::findings(&view))?;
-        let incidents = crate::node::controllers::sessions::incidents(&self.cx.cluster).await.unwrap_or_default();
-        if may_see_names && !incidents.is_empty() {
-            answer["incidents"] = value(incidents.into_iter().map(|(incident, _)| incident).collect::<Vec<_>>())?;
-        }
-        if !snapshots.is_empty() {
-            answer["snapshots"] = value(disclose(snapshots, may_see_names))?;
-        }
-        if view.revision(POOL_KEY) != 0 || !view.volumes.is_empty() {
-            answer["pool"] = value(report(&view, &survey))?;
-        }
+    async fn answer_host_survey(&self, caller: &Caller) -> Result<Value> {
+        let may_see_names = self.may_see_names(caller, None).await;
+        let mut answer = value(disclose(self.surveyor.host_survey().await?, may_see_names))?;
+        answer[survey::SERVICES] = value(disclose(self.surveyor.services(), may_see_names))?;
         Ok(answer)
     }
 
@@ -250,8 +228,8 @@ impl Commands {
             Ask::VolumeReset { name, option } => options::volume_reset(cx, &name, option.as_deref()).await,
             Ask::VolumeClients { name } => value(health::volume_clients(cx, &name).await?),
             Ask::VolumeDetail { name } => value(health::volume_detail(cx, name.as_deref()).await?),
-            Ask::Survey => self.status(caller).await,
-            Ask::HostSurvey => value(disclose(self.surveyor.host_survey().await?, self.may_see_names(caller, None).await)),
+            Ask::Survey => self.answer_status(caller).await,
+            Ask::HostSurvey => self.answer_host_survey(caller).await,
             Ask::VolumeProfile { name, what } => {
                 if matches!(what, What::Top(..)) && !self.may_see_names(caller, Some(&name)).await {
                     exists(&cx.cluster.view(), &name)?;
@@ -313,7 +291,16 @@ impl Commands {
     }
 }
 
-const fn changes_layout(ask: &Ask) -> bool {
+fn encode(result: Result<Value, String>) -> Vec<u8> {
+    serde_json::to_vec(&result).expect("plain data")
+}
+
+const fn changes_layout(request: &Request) -> bool {
+    let ask = match request {
+        Request::Ask(ask) => ask,
+        Request::Pool(request) => return !matches!(request, PoolRequest::SpareList),
+        _ => return matches!(request, Request::Level(_) | Request::Job(JobRequest::SnapshotClone { .. })),
+    };
     matches!(
         ask,
         Ask::PeerProbe { .. }

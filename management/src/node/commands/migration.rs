@@ -7,6 +7,7 @@
 use super::health::volume_clients;
 use super::levels::initial_level;
 use super::placement::{REPLICA_MAX, check_placement, new_volume, place_bricks};
+use crate::level::LevelRequest;
 use crate::migrate::agent_call::{AgentCall, Route, decode_answer};
 use crate::migrate::gluster::{STATE_KEY, load_state};
 use crate::migrate::record::{MigrationRecord, Phase, Step, migration_key};
@@ -18,11 +19,14 @@ use crate::protocol::{Ask, answer_within};
 use crate::records::{
     BrickRecord, BucketRange, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, encoding, group_key, project_key, volume_key,
 };
+use crate::snapshot_job::JobRequest;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
+use brickraft_management_protocol::internal::request::Request;
 use brickraft_migrate::{Agent, Format, Plan, Poll, Quota, Reach, Role};
 use brickraft_vocabulary::project::ProjectId;
+use brickraft_vocabulary::project::split_source;
 use brickraft_volume::options::{self, Setting};
 use brickraft_volume::record::{GROUPS_MAX, LEVEL_KEY};
 use serde_json::{Value, json};
@@ -97,20 +101,26 @@ impl Migrations {
 }
 
 /// Refuses what would disturb a migration, or make its undo impossible.
-pub fn check(ask: &Ask, view: &ClusterView) -> Result<()> {
+pub fn check(request: &Request, view: &ClusterView) -> Result<()> {
     let stripes = |(key, value): &(String, String)| options::read(key, value) == Ok(Setting::Note(options::SHARD.into(), "on".into()));
-    let (name, prevents_undo) = match ask {
-        Ask::VolumeCreate { name, .. }
-        | Ask::VolumeStart { name, .. }
-        | Ask::VolumeRecover { name, .. }
-        | Ask::VolumeResetBrick { name, .. } => (name, false),
-        Ask::VolumeSet { name, options } => (name, options.iter().any(stripes)),
-        Ask::VolumeDelete { name }
-        | Ask::VolumeAddBrick { name, .. }
-        | Ask::VolumeRemoveBrick { name, .. }
-        | Ask::VolumeRemoveGroups { name, .. }
-        | Ask::VolumeReplaceBrick { name, .. }
-        | Ask::VolumeRebalance { name, .. } => (name, true),
+    let (name, prevents_undo) = match request {
+        Request::Ask(
+            Ask::VolumeCreate { name, .. }
+            | Ask::VolumeStart { name, .. }
+            | Ask::VolumeRecover { name, .. }
+            | Ask::VolumeResetBrick { name, .. },
+        )
+        | Request::Level(LevelRequest::VolumeCreateAtLevel { name, .. } | LevelRequest::VolumeUpgrade { name, .. }) => (&**name, false),
+        Request::Job(JobRequest::SnapshotClone { target, .. }) => (split_source(target).0, false),
+        Request::Ask(Ask::VolumeSet { name, options }) => (&**name, options.iter().any(stripes)),
+        Request::Ask(
+            Ask::VolumeDelete { name }
+            | Ask::VolumeAddBrick { name, .. }
+            | Ask::VolumeRemoveBrick { name, .. }
+            | Ask::VolumeRemoveGroups { name, .. }
+            | Ask::VolumeReplaceBrick { name, .. }
+            | Ask::VolumeRebalance { name, .. },
+        ) => (&**name, true),
         _ => return Ok(()),
     };
     let record = view.migrations.get(name).filter(|record| prevents_undo || record.phase != Phase::Uncommitted);

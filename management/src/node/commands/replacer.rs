@@ -43,6 +43,7 @@ impl Replacer {
 }
 
 impl Worker for Replacer {
+    const NAME: &'static str = "automatic-replacement";
     const INTERVAL: Duration = Duration::from_secs(1);
     const STARTS_IDLE: bool = true;
 

@@ -21,7 +21,6 @@ use std::collections::BTreeMap;
 const NAME_BYTES_MAX: usize = 128;
 const NO_NAMES: &str = "the cluster is secured: run this command as root on a server, or name a volume that your credential may mount";
 
-/// The caller has passed the check of [`PolicyRequest::checked_as`].
 pub async fn answer(
     HostSurveyor { cx, bricks, .. }: &HostSurveyor,
     records: &ProjectRecords,

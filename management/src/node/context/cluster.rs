@@ -1,5 +1,6 @@
 //! The cluster store as the node uses it: a view that follows the system key space, and transactions on it.
 
+use super::jobs::Registry;
 use super::volumes::exists;
 use crate::records::{ClusterView, VolumeRecord, encoding, project_key, volume_key};
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -70,6 +71,7 @@ pub fn all_records() -> RangeRequest {
 pub struct Cluster {
     member: MemberHandle,
     view: watch::Receiver<Arc<ClusterView>>,
+    services: Registry,
 }
 
 impl Cluster {
@@ -78,7 +80,12 @@ impl Cluster {
     pub fn follow(member: MemberHandle) -> Self {
         let (tx, view) = watch::channel(Arc::default());
         task::spawn(follow(member.clone(), tx));
-        Self { member, view }
+        Self { member, view, services: Registry::default() }
+    }
+
+    /// The background jobs that follow these records.
+    pub(in crate::node) fn services(&self) -> Registry {
+        self.services.clone()
     }
 
     /// The member below.

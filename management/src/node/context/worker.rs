@@ -1,5 +1,6 @@
 //! The loop that all background jobs share.
 
+use super::jobs::{Registry, Subject};
 use crate::records::ClusterView;
 use anyhow::Result;
 use brickraft_driver::task;
@@ -18,21 +19,34 @@ pub enum Progress {
     Done,
 }
 
-/// A background job that works in rounds. It stops when its future is dropped.
+/// A service that works in rounds. It stops when its future is dropped.
 pub trait Worker: Sized {
-    /// The pause after an idle or failed round.
+    /// In `brickraft jobs` and in metrics, so it must not change.
+    const NAME: &'static str;
+    /// The pause after an idle round.
     const INTERVAL: Duration;
     /// Whether the first round also waits for that pause.
     const STARTS_IDLE: bool = false;
 
+    /// An error is shown in `brickraft jobs`, and changes the verdict of `status` if it lasts.
     async fn work(&mut self) -> Result<Progress>;
 
-    async fn run(self) {
-        self.run_watching(None).await;
+    fn subject(&self) -> Subject {
+        Subject::Server
+    }
+
+    /// The shortest pause after the round that has just failed.
+    fn retry_pause(&mut self) -> Duration {
+        Self::INTERVAL
+    }
+
+    async fn run(self, registry: Registry) {
+        self.run_watching(registry, None).await;
     }
 
     /// With `records`, any change of them ends a pause, and the job ends with the store.
-    async fn run_watching(mut self, mut records: Option<watch::Receiver<Arc<ClusterView>>>) {
+    async fn run_watching(mut self, registry: Registry, mut records: Option<watch::Receiver<Arc<ClusterView>>>) {
+        let service = registry.register(Self::NAME, self.subject());
         let mut pause = Self::STARTS_IDLE.then_some(Self::INTERVAL);
         loop {
             match (pause, &mut records) {
@@ -44,12 +58,12 @@ pub trait Worker: Sized {
                 }
                 (None, records) => records.iter_mut().for_each(watch::Receiver::mark_unchanged),
             }
-            let log = |e: &anyhow::Error| tracing::debug!(job = std::any::type_name::<Self>(), "a background job failed; retrying: {e:#}");
-            pause = match self.work().await.inspect_err(log) {
+            pause = match self.work().await.inspect(|_| service.succeeded()) {
                 Ok(Progress::Busy) => None,
                 Ok(Progress::Throttled(pause)) => Some(pause),
-                Ok(Progress::Idle) | Err(_) => Some(Self::INTERVAL),
+                Ok(Progress::Idle) => Some(Self::INTERVAL),
                 Ok(Progress::Done) => return,
+                Err(error) => Some(service.failed(&error, self.retry_pause())),
             };
         }
     }

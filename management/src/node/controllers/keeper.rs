@@ -29,11 +29,11 @@ pub const CONTROL: Duration = Duration::from_millis(100);
 /// Runs the jobs that bricks depend on, for as long as the server.
 pub(crate) async fn run(config: ServerConfig, node: NodeId, bricks: Rc<Bricks>) {
     tokio::join!(
-        Registration(&bricks.cluster, own_record(&config, node)).run(),
-        LeaseRenewal(&bricks, node).run(),
-        Failover(&bricks, controller()).run(),
-        PrimaryBalancer { bricks: &bricks, node, before: bricks.view() }.run(),
-        StandbyPromotion(&bricks.cluster).run()
+        Registration(&bricks.cluster, own_record(&config, node)).run(bricks.cluster.services()),
+        LeaseRenewal(&bricks, node).run(bricks.cluster.services()),
+        Failover(&bricks, controller()).run(bricks.cluster.services()),
+        PrimaryBalancer { bricks: &bricks, node, before: bricks.view() }.run(bricks.cluster.services()),
+        StandbyPromotion(&bricks.cluster).run(bricks.cluster.services())
     );
 }
 
@@ -52,6 +52,7 @@ fn own_record(config: &ServerConfig, id: NodeId) -> NodeRecord {
 struct Registration<'a>(&'a Cluster, NodeRecord);
 
 impl Worker for Registration<'_> {
+    const NAME: &'static str = "registration";
     const INTERVAL: Duration = Duration::from_millis(300);
 
     async fn work(&mut self) -> Result<Progress> {
@@ -68,6 +69,7 @@ impl Worker for Registration<'_> {
 struct LeaseRenewal<'a>(&'a Rc<Bricks>, NodeId);
 
 impl Worker for LeaseRenewal<'_> {
+    const NAME: &'static str = "server-lease";
     const INTERVAL: Duration = RENEW;
 
     async fn work(&mut self) -> Result<Progress> {
@@ -85,6 +87,7 @@ impl Worker for LeaseRenewal<'_> {
 struct Failover<'a>(&'a Rc<Bricks>, Controller);
 
 impl Worker for Failover<'_> {
+    const NAME: &'static str = "failover";
     const INTERVAL: Duration = CONTROL;
     const STARTS_IDLE: bool = true;
 

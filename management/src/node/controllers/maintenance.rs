@@ -10,9 +10,9 @@ use super::walks::{Slot, delete_stale, group_checks};
 use crate::node::bricks::Bricks;
 use crate::node::bricks::lost_paths::LostPaths;
 use crate::node::context::claims::is_claimed;
-use crate::node::context::{Context, Progress, Worker};
+use crate::node::context::{Context, Progress, Service, Subject, Worker};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use brickraft_driver::thread;
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::level::FormatLevel;
@@ -40,6 +40,9 @@ pub enum Job {
     Check(CheckJob),
 }
 
+/// A job, and the entry that outlives its threads' failures.
+type Task = (Job, Arc<Service>);
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckJob {
     number: u64,
@@ -57,10 +60,13 @@ pub struct Maintainer {
     pub bricks: Rc<Bricks>,
     pub labeller: Rc<Labeller>,
     /// By the name under which the volume's record lists the thread's session.
-    pub threads: Threads<String, Job>,
+    pub threads: Threads<String, Task>,
+    /// By the same keys.
+    pub services: BTreeMap<(String, String), Arc<Service>>,
 }
 
 impl Worker for Maintainer {
+    const NAME: &'static str = "maintenance-supervisor";
     const INTERVAL: Duration = INTERVAL;
     const STARTS_IDLE: bool = true;
 
@@ -85,13 +91,20 @@ impl Worker for Maintainer {
                 jobs.insert((volume.name.clone(), worker), Job::Check(job));
             }
         }
-        assign(&self.cx, "maintenance", &mut self.threads, jobs, |network, assignment, worker| {
-            if let Err(e) = maintain(network, assignment, &worker) {
-                tracing::debug!(volume = assignment.volume, %e, "maintenance of the volume is interrupted");
+        self.services.retain(|key, _| jobs.contains_key(key));
+        let tasks = jobs.into_iter().map(|(key, job)| {
+            let register = || self.cx.cluster.services().register("maintenance", Subject::Volume(key.0.clone()));
+            let service = self.services.entry(key.clone()).or_insert_with(register).clone();
+            (key, (job, service))
+        });
+        let tasks = tasks.collect();
+        assign(&self.cx, "maintenance", &mut self.threads, tasks, |network, assignment, worker| {
+            if let (Err(e), Some((_, service))) = (maintain(network, assignment, &worker), assignment.job()) {
+                service.failed(&e.into(), INTERVAL);
             }
         });
-        if leads && let Err(e) = self.finish_checks(view).await {
-            tracing::debug!("cannot record the end of a check yet: {e:#}");
+        if leads {
+            self.finish_checks(view).await.context("record the end of a check")?;
         }
         Ok(Progress::Idle)
     }
@@ -133,8 +146,8 @@ fn running_check(volume: &mut VolumeRecord, number: u64) -> Option<&mut Check> {
 }
 
 /// Continues a group's check to the end of the job's stage, and stores its state after each leg.
-fn check_group(client: &Maintenance, assignment: &Assignment<Job>, job: &CheckJob) -> Result<(), Trouble> {
-    let go_on = || matches!(assignment.job(), Some(Job::Check(current)) if current == *job);
+fn check_group(client: &Maintenance, assignment: &Assignment<Task>, job: &CheckJob, service: &Service) -> Result<(), Trouble> {
+    let go_on = || matches!(assignment.job(), Some((Job::Check(current), _)) if current == *job);
     let mut part: GroupCheck = job.slot.load(&assignment.call(async |cluster| cluster.read().await)?);
     let mut reported = None;
     while part.stage == job.stage {
@@ -152,36 +165,43 @@ fn check_group(client: &Maintenance, assignment: &Assignment<Job>, job: &CheckJo
         }
         let slot = job.slot.clone();
         match result {
-            Ok(next) => part = assignment.call(async move |cluster| slot.save(&cluster, &next).await.map(|()| next))?,
-            Err(_) => thread::sleep(CHECK_RETRY),
+            Ok(next) => {
+                part = assignment.call(async move |cluster| slot.save(&cluster, &next).await.map(|()| next))?;
+                service.succeeded();
+            }
+            Err(e) => thread::sleep(service.failed(&anyhow::Error::new(e).context("check"), CHECK_RETRY)),
         }
     }
     Ok(())
 }
 
-fn locate(client: &Maintenance, assignment: &Assignment<Job>, paths: &LostPaths) {
+fn locate(client: &Maintenance, assignment: &Assignment<Task>, paths: &LostPaths, service: &Service) {
     let missing = paths.missing();
     match client.locate(&missing, &|| assignment.job().is_some()) {
-        Ok(mut found) => missing.into_iter().for_each(|gfid| paths.insert(gfid, found.remove(&gfid))),
-        Err(_) => thread::sleep(CHECK_RETRY),
+        Ok(mut found) => {
+            missing.into_iter().for_each(|gfid| paths.insert(gfid, found.remove(&gfid)));
+            service.succeeded();
+        }
+        Err(e) => thread::sleep(service.failed(&anyhow::Error::new(e).context("find the paths of damaged files"), CHECK_RETRY)),
     }
 }
 
-fn maintain(network: Box<dyn Network>, assignment: &Assignment<Job>, worker: &str) -> Result<(), Trouble> {
+fn maintain(network: Box<dyn Network>, assignment: &Assignment<Task>, worker: &str) -> Result<(), Trouble> {
     let client = Maintenance::open(network, &assignment.servers, &assignment.volume).map_err(|e| Trouble::Record(e.to_string()))?;
     assignment.change(&mut |volume| {
         volume.workers.insert(worker.to_owned(), client.session());
         Ok(())
     })?;
-    while let Some(job) = assignment.job() {
+    while let Some((job, service)) = assignment.job() {
         match &job {
             Job::Resolve(intents) => {
                 let left = client.resolve(intents);
                 tracing::debug!(intents = intents.len(), left, "finishing operations that mounts have abandoned");
+                service.succeeded();
             }
-            Job::Locate(paths) => locate(&client, assignment, paths),
+            Job::Locate(paths) => locate(&client, assignment, paths, &service),
             Job::Check(job) if job.waits => {}
-            Job::Check(job) => check_group(&client, assignment, job)?,
+            Job::Check(job) => check_group(&client, assignment, job, &service)?,
         }
         thread::sleep(INTERVAL);
     }

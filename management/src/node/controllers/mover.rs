@@ -29,6 +29,7 @@ type Lane = Option<(usize, usize)>;
 pub struct Rebalancer(pub Rc<Context>, pub Threads<Lane, ()>, pub Rc<Coordinator>);
 
 impl Worker for Rebalancer {
+    const NAME: &'static str = "rebalance-supervisor";
     const INTERVAL: Duration = Duration::from_secs(1);
     const STARTS_IDLE: bool = true;
 
@@ -42,18 +43,20 @@ impl Worker for Rebalancer {
             let unfinished = volume.rebalance.iter().flat_map(|r| &r.lanes).filter(|lane| lane.result.is_none());
             let own = unfinished.filter(|lane| server_of(lane.from) == Some(cx.node)).map(|lane| Some((lane.from, lane.to)));
             let plans = cx.cluster.is_leader() && snapshots.has_seeded(volume);
-            let lacks_reason = volume.rebalance.as_ref().is_some_and(|rebalance| rebalance.why.as_deref() != Some(UNREADABLE_SNAPSHOTS));
-            if !plans && lacks_reason && snapshots.has_io_error(volume) {
-                blocked.push(volume.name.clone());
-            }
+            let why = snapshots.lasting_error(volume).filter(|_| !plans).map(|error| match error.is_permanent {
+                true => UNREADABLE_SNAPSHOTS.to_owned(),
+                false => format!("the groups cannot agree on the list of snapshots: {}", error.text),
+            });
+            let is_new = |why: &String| volume.rebalance.as_ref().is_some_and(|rebalance| rebalance.why.as_ref() != Some(why));
+            blocked.extend(why.filter(is_new).map(|why| (volume.name.clone(), why)));
             wanted.extend(own.chain(plans.then_some(None)).map(|lane| ((volume.name.clone(), lane), ())));
             progress = Progress::Throttled(ACTIVE_INTERVAL);
         }
         // A lane's thread outlives the lane while it holds files open, and the next lane does not wait for that.
         assign(cx, "mover", threads, wanted, move_data);
-        for name in blocked {
+        for (name, why) in blocked {
             let give_reason = |volume: &mut VolumeRecord| {
-                volume.rebalance.iter_mut().for_each(|rebalance| rebalance.why = Some(UNREADABLE_SNAPSHOTS.to_owned()));
+                volume.rebalance.iter_mut().for_each(|rebalance| rebalance.why = Some(why.clone()));
                 Ok(())
             };
             cx.cluster.change_volume(&name, give_reason).await?;

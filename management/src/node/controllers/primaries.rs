@@ -57,6 +57,7 @@ pub struct PrimaryBalancer<'a> {
 }
 
 impl Worker for PrimaryBalancer<'_> {
+    const NAME: &'static str = "primary-balancer";
     /// A group must have kept its configuration for this long, so that a server that keeps failing gets no primaries.
     const INTERVAL: Duration = Duration::from_secs(5);
     const STARTS_IDLE: bool = true;

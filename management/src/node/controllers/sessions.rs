@@ -34,6 +34,7 @@ fn is_old_revocation(key: &str) -> bool {
 }
 
 impl Worker for SessionCleaner {
+    const NAME: &'static str = "session-cleaner";
     const INTERVAL: Duration = Duration::from_secs(60);
     const STARTS_IDLE: bool = true;
 

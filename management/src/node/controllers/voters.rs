@@ -15,6 +15,7 @@ use std::time::Duration;
 pub struct StandbyPromotion<'a>(pub &'a Cluster);
 
 impl Worker for StandbyPromotion<'_> {
+    const NAME: &'static str = "voter-promotion";
     const INTERVAL: Duration = Duration::from_secs(1);
     const STARTS_IDLE: bool = true;
 

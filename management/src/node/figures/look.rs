@@ -8,12 +8,14 @@ use super::hosts::{Host, Hosts, Passed};
 use crate::node::admin::Admin;
 use crate::node::bricks::Bricks;
 use crate::node::bricks::meter::counts::Counts;
+use crate::node::commands::survey::{jobs, snapshots};
 use crate::node::security::is_secure;
 use crate::records::{BrickRecord, ClusterView, VolumeStatus};
 use crate::snapshot_report::SnapshotReport;
 use brickraft_brick::replica::{BrickId, GroupInfo};
 use brickraft_driver::LocalFuture;
 use brickraft_engine::types::NodeId;
+use brickraft_management_protocol::internal::jobs::JobStatus;
 use brickraft_volume::rebalance::Rebalance;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -41,6 +43,8 @@ pub(super) struct Look {
     /// The last rebalance of each volume.
     pub(super) moves: Vec<(String, Rebalance)>,
     pub(super) quotas: Vec<crate::quota::NearLimit>,
+    /// Its services, the heals of its primaries, and at the leader the jobs in the records.
+    pub(super) jobs: Vec<JobStatus>,
     pub(super) snapshots: Arc<SnapshotReport>,
     /// Volume, host and session.
     pub(super) mounts: BTreeSet<(String, IpAddr, u64)>,
@@ -73,6 +77,10 @@ pub(super) struct Member {
 fn look(admin: &Admin, disks: &Disks) -> Look {
     let (bricks, view, mut look) = (&admin.bricks, admin.cluster().view(), Look::default());
     look.quotas = admin.ledgers.near_limits(&admin.cx);
+    look.jobs = admin.cluster().services().list(&view);
+    if admin.cluster().is_leader() {
+        look.jobs.extend(jobs::recorded(&view));
+    }
     // The metrics are public.
     if is_secure(&view, admin.keys()) {
         look.quotas.iter_mut().flat_map(|near| &mut near.fullest).for_each(|quota| quota.path = format!("{:016x}", quota.id));
@@ -109,6 +117,8 @@ fn look_as_primary(look: &mut Look, view: &ClusterView, own: &BrickRecord, info:
         in_sync: info.config.in_sync.contains(id),
         entries: entries(*id),
     }));
+    let heals = info.heals.iter().filter_map(|heal| Some((view.bricks.get(&heal.brick)?.to_string(), heal.clone().into())));
+    look.jobs.extend(heals.map(|(brick, heal)| jobs::heal(&own.volume, brick, &heal)));
     let Some(volume) = view.volumes.get(&own.volume).filter(|volume| volume.group_numbers().next() == Some(own.group)) else { return };
     look.moves.extend(volume.rebalance.clone().map(|rebalance| (own.volume.clone(), rebalance)));
 }
@@ -147,7 +157,7 @@ fn publish(admin: Weak<Admin>) -> LocalFuture<'static> {
             if looked_at_disks.is_none_or(|(at, count)| at.elapsed() >= LOOK_AT_DISKS || count != running.len()) {
                 looked_at_disks = Some((Instant::now(), running.len()));
                 disks.ask(running);
-                snapshots = if here.cluster().is_leader() { here.snapshot_report().await.into() } else { Arc::default() };
+                snapshots = if here.cluster().is_leader() { snapshots::report(&here.cx, None, false).await.into() } else { Arc::default() };
             }
             drop(here);
             tokio::time::sleep(LOOK).await;

@@ -45,6 +45,7 @@ pub fn page() -> String {
     heals(&mut page, &all);
     volumes(&mut page, &all);
     quotas(&mut page, &all);
+    super::jobs::write(&mut page, &all);
     super::snapshots::write(&mut page, &all);
     page.into_text()
 }

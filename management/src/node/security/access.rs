@@ -8,6 +8,7 @@ use crate::protocol::Ask;
 use crate::records::{ClusterView, ConfinementRecord, VolumeRecord};
 use anyhow::{Result, bail, ensure};
 use brickraft_engine::types::NodeId;
+use brickraft_management_protocol::internal::access::{Access, of_ask};
 use brickraft_net::identity::{CREDENTIALS, Guard, Shown};
 use brickraft_volume::options::Options;
 use std::fmt;
@@ -121,61 +122,29 @@ pub fn is_secure(view: &ClusterView, keys: &Keys) -> bool {
     keys.guard() != Guard::Open || view.authority().is_some_and(|authority| authority.secure)
 }
 
-/// What a request requires in a secured cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Requires {
-    /// Nothing. The answer must contain no file names, or pass through `redact::disclose`.
-    Nothing,
-    /// Any credential, read-only too.
-    Credential,
-    /// Root on the server, another server, or a credential that is not read-only.
-    Administrator,
-}
-
-/// A request that is not listed here is for administrators only.
-const fn requires(ask: &Ask) -> Requires {
-    match ask {
-        Ask::PeerStatus
-        | Ask::PoolList
-        | Ask::VolumeList
-        | Ask::VolumeInfo { .. }
-        | Ask::VolumeStatus { .. }
-        | Ask::VolumeHealInfo { .. }
-        | Ask::VolumeRebalanceStatus { .. }
-        | Ask::VolumeView { .. }
-        | Ask::WatchView { .. }
-        | Ask::VolumeUsage { .. }
-        | Ask::EntryPoint { .. }
-        | Ask::Features
-        | Ask::Whoami
-        | Ask::BrickStatus
-        | Ask::VolumeClients { .. }
-        | Ask::VolumeDetail { .. }
-        | Ask::BrickClients { .. }
-        | Ask::BrickDetail { .. }
-        | Ask::Survey
-        | Ask::HostSurvey => Requires::Nothing,
-        Ask::VolumeProfile { what, .. } if what.only_reads() => Requires::Credential,
-        _ => Requires::Administrator,
-    }
-}
-
 /// Refuses a question of who may not ask it.
 ///
 /// # Errors
 /// What he needs.
 pub fn check(ask: &Ask, caller: &Caller, view: &ClusterView, keys: &Keys) -> Result<()> {
-    if matches!(ask, Ask::Join(_) | Ask::Entrust(_)) {
-        // A lone server looks for itself whether it is free to join.
-        ensure!(keys.guard() == Guard::Open, "it belongs to a secured cluster of its own; empty its data directory first");
-        return Ok(());
-    }
-    if requires(ask) == Requires::Nothing || !is_secure(view, keys) {
-        return Ok(());
+    check_credential(of_ask(ask), caller, view, keys)
+}
+
+/// The part of [`authorize`](super::authorize) that depends only on the caller's credential.
+pub(super) fn check_credential(access: Access<'_>, caller: &Caller, view: &ClusterView, keys: &Keys) -> Result<()> {
+    match access {
+        Access::Unsecured => {
+            // A lone server looks for itself whether it is free to join.
+            ensure!(keys.guard() == Guard::Open, "it belongs to a secured cluster of its own; empty its data directory first");
+            return Ok(());
+        }
+        Access::Anyone | Access::Mount => return Ok(()),
+        _ if !is_secure(view, keys) => return Ok(()),
+        _ => {}
     }
     match caller.proof(view) {
         Proof::Master | Proof::Server(_) | Proof::Credential { read_only: false, .. } => Ok(()),
-        Proof::Credential { .. } if requires(ask) == Requires::Credential => Ok(()),
+        Proof::Credential { .. } if access == Access::Credential => Ok(()),
         Proof::Credential { name, .. } => bail!("the credential {name} is read-only and cannot run this command"),
         Proof::None if caller.receives_into(view).is_some() => bail!(ONLY_SENDS),
         Proof::None if caller.shown.is_some() => {

@@ -60,7 +60,7 @@ impl Clients {
     pub fn start(cluster: Cluster, flow_control: Arc<FlowControl>) -> Rc<Self> {
         let (names, connections, keys, level_2_sessions) = Default::default();
         let this = Rc::new(Self { cluster, flow_control, names, connections, keys, level_2_sessions });
-        task::spawn(this.clone().run_watching(Some(this.cluster.changes())));
+        task::spawn(this.clone().run_watching(this.cluster.services(), Some(this.cluster.changes())));
         this
     }
 
@@ -275,6 +275,7 @@ impl Clients {
 }
 
 impl Worker for Rc<Clients> {
+    const NAME: &'static str = "mount-rights";
     /// All connections are checked this often even if no record has changed, because a host name may resolve differently by now.
     const INTERVAL: Duration = Duration::from_secs(10);
     const STARTS_IDLE: bool = true;

@@ -5,6 +5,7 @@
 
 use super::authority;
 use crate::files::{make_private, read_json, replace_file};
+use crate::node::context::failure::Permanent;
 use crate::node::context::{Change, Cluster, Progress, Worker, unchanged};
 pub use crate::protocol::{Handover, Secret};
 use crate::records::{AUTHORITY_KEY, AuthorityRecord, ClusterView, IdentityRecord, identity_key};
@@ -175,8 +176,8 @@ impl Keys {
 
     /// Keeps the certificate and the guard in line with the records, for as long as the server runs.
     pub async fn keep(self, id: NodeId, cluster: Cluster) {
-        let records = cluster.changes();
-        Renewal { keys: self, id, cluster, last_error: String::new() }.run_watching(Some(records)).await;
+        let (registry, records) = (cluster.services(), cluster.changes());
+        Renewal { keys: self, id, cluster }.run_watching(registry, Some(records)).await;
     }
 }
 
@@ -201,31 +202,27 @@ struct Renewal {
     keys: Keys,
     id: NodeId,
     cluster: Cluster,
-    last_error: String,
 }
 
 impl Worker for Renewal {
+    const NAME: &'static str = "certificate-renewal";
     /// How often a server looks whether its certificate must be renewed.
     const INTERVAL: Duration = Duration::from_secs(3600);
 
+    fn retry_pause(&mut self) -> Duration {
+        AGAIN
+    }
+
     async fn work(&mut self) -> Result<Progress> {
-        let (view, mut progress) = (self.cluster.view(), Progress::Idle);
-        let Some(record) = view.authority() else { return Ok(progress) };
-        if let Err(why) = self.keys.follow(record, self.id).map_err(|e| format!("{e:#}")) {
-            if std::mem::replace(&mut self.last_error, why.clone()) != why {
-                tracing::error!(%why, "the cluster's certificate authority cannot be used; `brickraft cluster secure` creates a new one");
-            }
-            return Ok(progress);
+        let view = self.cluster.view();
+        let Some(record) = view.authority() else { return Ok(Progress::Idle) };
+        let unusable = "the cluster's certificate authority cannot be used; `brickraft cluster secure` creates a new one";
+        self.keys.follow(record, self.id).map_err(|e| Permanent(e.context(unusable)))?;
+        let (ours, mut recorded) = (IdentityRecord { generation: record.generation }, Ok(true));
+        if view.identities.get(&self.id) != Some(&ours) {
+            recorded = self.cluster.commit(&[], vec![Change::put(identity_key(self.id), &ours)]).await;
         }
-        self.last_error.clear();
-        let ours = IdentityRecord { generation: record.generation };
-        if view.identities.get(&self.id) != Some(&ours)
-            && let Err(e) = self.cluster.commit(&[], vec![Change::put(identity_key(self.id), &ours)]).await
-        {
-            tracing::debug!(%e, "cannot record this server's certificate");
-            task::sleep(AGAIN).await;
-            progress = Progress::Busy;
-        } else if self.cluster.is_leader() {
+        if recorded.is_ok() && self.cluster.is_leader() {
             remove_unused_authorities(&self.cluster, &view, record).await;
         }
         if record.secure && self.keys.guard() == Guard::Open {
@@ -237,7 +234,7 @@ impl Worker for Renewal {
                 guard.send_replace(Guard::Closed);
             });
         }
-        Ok(progress)
+        recorded.map(|_| Progress::Idle).map_err(|e| e.context("record this server's certificate"))
     }
 }
 

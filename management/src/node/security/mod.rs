@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod authority;
+mod authorize;
 mod clients;
 mod directories;
 pub mod keys;
@@ -11,7 +12,8 @@ mod store_access;
 
 pub(super) use access::{Caller, Proof, is_secure, who_may_mount};
 pub(super) use authority::AUTHORITIES_MAX;
+pub(super) use authorize::authorize;
 pub(super) use clients::Clients;
 pub(super) use keys::Keys;
 pub(super) use redact::disclose;
-pub(super) use store_access::{OpenPortWarning, check_store_access};
+pub(super) use store_access::OpenPortWarning;

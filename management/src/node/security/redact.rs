@@ -4,6 +4,7 @@ use crate::geo::Status;
 use crate::protocol::HealReport;
 use crate::snapshot_report::SnapshotReport;
 use crate::survey::{Heal, Host, Survey};
+use brickraft_management_protocol::internal::jobs::JobStatus;
 
 /// Stands in for free text, which may contain file names.
 const HIDDEN: &str = "(details require a credential)";
@@ -85,6 +86,16 @@ impl Redact for SnapshotReport {
     }
 }
 
+impl Redact for Vec<JobStatus> {
+    fn redact(&mut self) {
+        for job in self {
+            job.path = None;
+            redact_state(&mut job.state);
+            job.last_error.iter_mut().for_each(|error| HIDDEN.clone_into(&mut error.text));
+        }
+    }
+}
+
 /// `report`, redacted unless the caller may see file names.
 pub fn disclose<T: Redact>(mut report: T, may_see_names: bool) -> T {
     if !may_see_names {
@@ -98,6 +109,7 @@ mod tests {
     use super::*;
     use crate::survey::{Brick, Group, HostBrick, Server, Volume};
     use brickraft_brick::replica::{GroupInfo, HealInfo};
+    use brickraft_management_protocol::internal::jobs::JobError;
 
     #[test]
     fn no_report_keeps_a_file_name() {
@@ -112,7 +124,11 @@ mod tests {
             Survey { servers: vec![server], volumes: vec![Volume { groups: vec![group], ..Volume::default() }], ..Survey::default() };
         let groups = vec![GroupInfo { heals: vec![info], damage, ..GroupInfo::default() }];
         let report = HealReport { name: "rep".into(), bricks: Vec::new(), groups };
+        let last_error = Some(JobError { text: "read /secret".into(), ..JobError::default() });
+        let jobs =
+            vec![JobStatus { path: Some("v/secret".into()), state: "cannot copy /secret".into(), last_error, ..JobStatus::default() }];
         for may_see in [true, false] {
+            assert_eq!(format!("{:?}", disclose(jobs.clone(), may_see)).contains("secret"), may_see);
             for text in [format!("{:?}", disclose(survey.clone(), may_see)), format!("{:?}", disclose(report.clone(), may_see))] {
                 assert_eq!(text.contains("secret"), may_see, "{text}");
                 assert!(text.contains("cannot copy ") && text.contains("entries: 7"), "{text}");

@@ -150,6 +150,17 @@ function snapshots({ volumes, jobs, geo_replication: sessions }) {
   ];
 }
 
+/** Services that have never failed are only counted. */
+function background(jobs) {
+  const isQuiet = (j) => j.is_service && !j.last_error;
+  const error = (e) => (e ? `${e.age_s === null ? "" : `${duration(e.age_s)} ago: `}${e.text}` : "");
+  const done = (j) => (j.percent !== null ? `${j.percent} %` : j.bytes !== null ? size(j.bytes) : "");
+  const row = (j) => [j.name, j.brick ?? j.path ?? j.volume ?? "", j.server ?? "", j.state, done(j), timeLeft(j.left_s) || "", error(j.last_error)];
+  const rows = jobs.filter((j) => !isQuiet(j)).map(row);
+  const listed = rows.length > 0 && table(["Job", "Of", "Server", "State", "Done", "Time left", "Last error"], rows);
+  return [el("h2", "Background jobs"), el("div.card", listed, el("p.empty", `${count(jobs.length - rows.length, "service")} without errors.`))];
+}
+
 function mounts(volumes, at) {
   // `read` and `written` are as the servers see it.
   const all = volumes.flatMap((v) => v.mounts.map((m) => [m.host ?? m.address, v.name, duration(at - m.since), size(m.read), size(m.written)]));
@@ -171,5 +182,6 @@ export function drawCluster(report) {
   show(byId("volumes"), report.has_bricks && [el("h2", "Volumes"), drawn]);
   show(byId("work"), work(volumes));
   show(byId("snapshots"), report.snapshots && snapshots(report.snapshots));
+  show(byId("jobs"), report.jobs.length > 0 && background(report.jobs));
   show(byId("mounts"), volumes.length > 0 && mounts(volumes, at));
 }

@@ -11,8 +11,7 @@ use crate::node::controllers::geo::limits;
 use crate::node::controllers::geo::link::Link;
 use crate::node::controllers::geo::receiver::Receivers;
 use crate::node::controllers::geo::side::{Side, Site};
-use crate::node::security::{Caller, access, check_store_access, disclose};
-use crate::protocol::Ask;
+use crate::node::security::{Caller, access, disclose, is_secure};
 use crate::records::ClusterView;
 use crate::snapshot::Origin;
 use anyhow::{Context as _, Result, ensure};
@@ -38,29 +37,24 @@ impl GeoCommands {
 
     async fn dispatch(&self, request: GeoRequest, caller: &Caller, attachments: Attachments<'_>) -> Result<Value> {
         let Site { cx, keys, .. } = &self.site;
-        match (request, access::check(&Ask::CredentialList, caller, &cx.cluster.view(), keys)) {
-            (GeoRequest::GeoCall { volume, from, call }, administrator) => {
+        match request {
+            GeoRequest::GeoCall { volume, from, call } => {
                 let id = exists(&cx.cluster.view(), &volume)?.id.clone();
-                match caller.receives_into(&cx.cluster.view()) {
-                    Some(only) => ensure!(only == id, "the credential is for another volume"),
-                    None => administrator?,
-                }
                 self.answer_call(&id, from, *call, caller, attachments).await
             }
-            (GeoRequest::GeoStatus { volume }, administrator) => {
+            GeoRequest::GeoStatus { volume } => {
                 let view = cx.cluster.read().await?;
                 volume.as_ref().map(|name| exists(&view, name)).transpose()?;
+                let may_see_names = !is_secure(&view, keys) || caller.proof(&view).is_administrator();
                 let selected = statuses(&view, clock_s()).into_iter().filter(|status| volume.as_ref().is_none_or(|v| *v == status.volume));
-                value(Vec::from_iter(selected.map(|status| disclose(status, administrator.is_ok()))))
+                value(Vec::from_iter(selected.map(|status| disclose(status, may_see_names))))
             }
-            (_, Err(refusal)) => Err(refusal),
-            (GeoRequest::GeoLimits { brick }, _) => value(limits::of_primary(&self.bricks, brick).await?),
-            (GeoRequest::GeoCredential { volume, name, public_key }, _) => {
-                check_store_access(cx, &Ask::ClusterSecure { rotate: false }, caller)?;
+            GeoRequest::GeoLimits { brick } => value(limits::of_primary(&self.bricks, brick).await?),
+            GeoRequest::GeoCredential { volume, name, public_key } => {
                 let only = access::receive_only(exists(&cx.cluster.read().await?, &volume)?);
                 credential_create(cx, keys, &name, true, &public_key, Some(&only)).await
             }
-            (GeoRequest::GeoCommand { volume, peer, command }, _) => {
+            GeoRequest::GeoCommand { volume, peer, command } => {
                 value(Status::of(&volume, &Box::pin(self.command(&volume, peer.as_deref(), command)).await?, clock_s()))
             }
         }

@@ -11,6 +11,7 @@ use anyhow::Result;
 use brickraft_brick::replica::Conflict;
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
+use brickraft_management_protocol::internal::jobs::JobStatus;
 use brickraft_net::identity::ends;
 use brickraft_server::Status;
 use futures_util::future::{join_all, join3};
@@ -81,6 +82,10 @@ impl HostSurveyor {
             certificates: self.certificates(),
             load: self.load.history(),
         })
+    }
+
+    pub fn services(&self) -> Vec<JobStatus> {
+        self.cx.cluster.services().list(&self.cx.cluster.view())
     }
 
     fn host_brick(&self, record: &BrickRecord) -> HostBrick {

@@ -2,14 +2,16 @@
 
 mod etcd;
 pub(crate) mod host;
+pub(crate) mod jobs;
 pub(crate) mod snapshots;
 
 pub use crate::node::context::clock::clock_s;
 pub use etcd::survey_etcd;
 
 use super::health::by_session;
+use super::quorum;
 use crate::node::context::{Context, Network, ask_over, clock_us};
-use crate::node::security::{Keys, is_secure};
+use crate::node::security::{Keys, disclose, is_secure};
 use crate::protocol::{Ask, AskError};
 use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, VolumeStatus};
 use crate::survey::{Brick, BrickState, ClockDifference, Group, Host, HostBrick, Move, Server, Survey, Volume, describe, plain};
@@ -19,7 +21,11 @@ use brickraft_driver::task;
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::raft::Membership;
 use brickraft_engine::types::NodeId;
+use brickraft_management_protocol::internal::jobs::JobStatus;
+use brickraft_management_protocol::internal::status::ClusterStatus;
+use futures_util::future::join;
 use host::{HostSurveyor, member_name};
+use serde_json::{Value, from_value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,48 +33,64 @@ use std::time::Duration;
 /// How long the other servers have, all at the same time, so that an answer goes out within a second whoever is away.
 const OTHERS: Duration = Duration::from_millis(800);
 
+/// The field beside those of a [`Host`] that has its services. Servers before 0.5.0 send none.
+pub(crate) const SERVICES: &str = "services";
+
 /// A server's answer, or why there is none.
 struct Answer {
     told: Result<Host, AskError>,
+    services: Vec<JobStatus>,
     clock: Option<ClockDifference>,
 }
 
 /// Asks another server how it is.
 async fn ask(network: Arc<dyn Network>, address: String) -> Answer {
     let began = brickraft_driver::now();
-    let answer = timed(ask_over::<Host>(&*network, &address, &Ask::HostSurvey, OTHERS)).await;
+    let answer = timed(&*network, &address, OTHERS).await;
     let left = OTHERS.saturating_sub(brickraft_driver::since(began));
     if answer.told.is_ok() || left < OTHERS / 4 {
         return answer;
     }
     // A wrong clock makes TLS fail. The answer without TLS is not authenticated, so only its clock is used.
-    let network = network.anonymous();
-    let anonymous = ask_over::<Host>(&*network, &address, &Ask::HostSurvey, left);
-    Answer { clock: timed(anonymous).await.clock, ..answer }
+    Answer { clock: timed(&*network.anonymous(), &address, left).await.clock, ..answer }
 }
 
-/// Awaits a server's answer and compares its clock with ours.
-async fn timed(request: impl Future<Output = Result<Host, AskError>>) -> Answer {
+/// Asks a server, and compares its clock with ours.
+async fn timed(network: &dyn Network, address: &str, timeout: Duration) -> Answer {
     let asked = clock_us();
-    let told = request.await;
+    let mut answer = ask_over::<Value>(network, address, &Ask::HostSurvey, timeout).await;
     let error_us = clock_us().saturating_sub(asked) / 2;
+    let services = answer.as_mut().ok().and_then(|answer| from_value(answer.get_mut(SERVICES)?.take()).ok()).unwrap_or_default();
+    let invalid = |e| AskError::Unreachable { address: address.into(), what: format!("invalid response: {e}") };
+    let told = answer.and_then(|answer| from_value::<Host>(answer).map_err(invalid));
     // Its clock was read at some time in between.
     let ahead = |host: &Host| host.clock_us.cast_signed() - (asked + error_us).cast_signed();
     let clock = told.as_ref().ok().map(|host| ClockDifference { ahead_us: ahead(host), error_us });
-    Answer { told, clock }
+    Answer { told, services, clock }
 }
 
-/// The whole cluster, with each server's load in the last hour. It uses the last known records, so it works without a majority.
-pub(crate) async fn survey_with_load(cx: &Context, keys: &Keys, surveyor: &HostSurveyor) -> Result<Survey> {
+/// The facts and the verdict, for `brickraft status` and the web page.
+pub(crate) async fn status(cx: &Context, keys: &Keys, surveyor: &HostSurveyor, may_see_names: bool) -> Result<ClusterStatus> {
+    let view = cx.cluster.view();
+    let (survey, snapshots) = join(Box::pin(survey_with_load(cx, keys, surveyor)), Box::pin(snapshots::report(cx, None, false))).await;
+    let (survey, services) = survey?;
+    let jobs = disclose(Vec::from_iter(jobs::recorded(&view).into_iter().chain(jobs::heals(&survey)).chain(services)), may_see_names);
+    Ok(ClusterStatus::judged(disclose(survey, may_see_names), disclose(snapshots, may_see_names), jobs, quorum::findings(&view)))
+}
+
+/// The whole cluster with each server's load in the last hour, and the servers' services. It uses the last known records, so it works
+/// without a majority.
+pub(crate) async fn survey_with_load(cx: &Context, keys: &Keys, surveyor: &HostSurveyor) -> Result<(Survey, Vec<JobStatus>)> {
     let view = cx.cluster.view();
     let membership = cx.cluster.member().last_status().membership;
     let others: Vec<NodeRecord> = cx.pool(&view).filter(|n| n.id != cx.node).cloned().collect();
     let asked: Vec<_> = others.iter().map(|n| (n.id, task::spawn(ask(cx.network.clone(), n.address.clone())))).collect();
-    let ours = Answer { told: Ok(surveyor.host_survey().await?), clock: None };
+    let ours = Answer { told: Ok(surveyor.host_survey().await?), services: surveyor.services(), clock: None };
     let mut answers = BTreeMap::from([(cx.node, ours)]);
     for (id, answer) in asked {
         answers.insert(id, answer.await?);
     }
+    let mut services = BTreeMap::from_iter(answers.iter_mut().map(|(id, answer)| (*id, std::mem::take(&mut answer.services))));
     let mut servers: Vec<Server> = membership.ids().map(|id| surveyed_server(cx, &view, &membership, id, answers.remove(&id))).collect();
     // Whoever knows of the latest term knows the leader.
     let latest = servers.iter().filter_map(|s| s.machine.as_ref()).max_by_key(|m| (m.term, m.leader.is_some()));
@@ -77,7 +99,11 @@ pub(crate) async fn survey_with_load(cx: &Context, keys: &Keys, surveyor: &HostS
     servers.sort_by(|a, b| a.host.cmp(&b.host));
     let unsupported = view.unsupported.keys().map(|name| unsupported_volume(&view, name, &servers));
     let volumes = view.volumes.values().map(|v| volume(&view, v, &servers)).chain(unsupported).collect();
-    Ok(Survey { at: clock_s(), secure: is_secure(&view, keys), servers, volumes, alarms: alarms(cx.cluster.member()) })
+    let services = servers.iter().filter(|server| server.machine.is_some()).flat_map(|server| {
+        services.remove(&server.id).into_iter().flatten().map(|job| JobStatus { server: Some(server.host.clone()), ..job })
+    });
+    let services = services.collect();
+    Ok((Survey { at: clock_s(), secure: is_secure(&view, keys), servers, volumes, alarms: alarms(cx.cluster.member()) }, services))
 }
 
 fn surveyed_server(cx: &Context, view: &ClusterView, membership: &Membership, id: NodeId, answer: Option<Answer>) -> Server {
@@ -90,9 +116,9 @@ fn surveyed_server(cx: &Context, view: &ClusterView, membership: &Membership, id
         Some(Answer { told: Ok(machine), .. }) if machine.member.as_ref().is_some_and(|member| *member != member_name(cx, id)) => {
             Server { replaced: true, why: Some("the server at that address is not a member of this cluster".into()), ..known }
         }
-        Some(Answer { told: Ok(machine), clock }) => Server { answers: true, machine: Some(machine), clock, ..known },
-        Some(Answer { told: Err(AskError::Unreachable { what, .. }), clock }) => Server { why: Some(plain(&what)), clock, ..known },
-        Some(Answer { told: Err(e), clock }) => Server { answers: true, why: Some(e.to_string()), clock, ..known },
+        Some(Answer { told: Ok(machine), clock, .. }) => Server { answers: true, machine: Some(machine), clock, ..known },
+        Some(Answer { told: Err(AskError::Unreachable { what, .. }), clock, .. }) => Server { why: Some(plain(&what)), clock, ..known },
+        Some(Answer { told: Err(e), clock, .. }) => Server { answers: true, why: Some(e.to_string()), clock, ..known },
     }
 }
 

@@ -28,6 +28,7 @@ mod tunnel;
 
 use super::projects::keep_running;
 use crate::geo::{Role, Session};
+use crate::node::context::Subject;
 use crate::node::context::{Progress, Worker};
 use anyhow::Result;
 use brickraft_driver::task::Guard;
@@ -50,6 +51,7 @@ pub struct Duty {
 pub struct GeoSupervisor(pub Site, pub BTreeMap<Duty, Guard>);
 
 impl Worker for GeoSupervisor {
+    const NAME: &'static str = "geo-supervisor";
     const INTERVAL: Duration = Side::INTERVAL;
 
     async fn work(&mut self) -> Result<Progress> {
@@ -62,18 +64,27 @@ impl Worker for GeoSupervisor {
             abandons: session.round.as_ref().is_some_and(|round| round.is_abandoned),
         };
         let duties = site.cx.cluster.view().geo.iter().filter(|_| site.cx.cluster.is_leader()).map(duty).collect();
-        keep_running(tasks, duties, usize::MAX, |duty| site.side(&duty.volume_id, move |session| session.role == duty.role));
+        keep_running(&site.cx, tasks, duties, usize::MAX, |duty| site.side(&duty.volume_id, move |session| session.role == duty.role));
         Ok(Progress::Idle)
     }
 }
 
 impl Worker for Side {
+    const NAME: &'static str = "geo-session";
     const INTERVAL: Duration = Duration::from_millis(250);
+
+    fn subject(&self) -> Subject {
+        self.name().map_or(Subject::Server, Subject::Volume)
+    }
+
+    fn retry_pause(&mut self) -> Duration {
+        WATCH
+    }
 
     async fn work(&mut self) -> Result<Progress> {
         let Err(error) = Box::pin(step(self)).await else { return Ok(Progress::Idle) };
         self.report(&error).await;
-        Ok(Progress::Throttled(WATCH))
+        Err(error)
     }
 }
 

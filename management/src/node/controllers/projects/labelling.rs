@@ -1,6 +1,7 @@
 //! The leader's background jobs, which make labels and records agree. They follow from the records, so a new leader resumes them.
 
 use super::records::{Edits, ProjectRecords, of_removed_directory};
+use crate::node::context::Subject;
 use crate::node::context::{Context, Progress, Worker, check_not_replica};
 use crate::node::controllers::walks::Slot;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
@@ -100,13 +101,24 @@ struct JobWorker {
 }
 
 impl Worker for JobWorker {
+    const NAME: &'static str = "labelling";
     const INTERVAL: Duration = Duration::from_secs(1);
 
+    fn subject(&self) -> Subject {
+        let view = self.labeller.cx.cluster.view();
+        let volume = view.volumes.values().find(|volume| volume.id == self.volume_id);
+        volume.map_or(Subject::Server, |volume| Subject::Volume(volume.name.clone()))
+    }
+
+    fn retry_pause(&mut self) -> Duration {
+        self.pause = 2 * self.pause.min(Self::INTERVAL);
+        self.pause
+    }
+
     async fn work(&mut self) -> Result<Progress> {
-        let result = run_job(&self.labeller, self.job, &self.volume_id).await;
-        let result = result.inspect_err(|e| tracing::debug!(job = ?self.job, self.volume_id, "labelling failed; retrying: {e:#}"));
-        self.pause = if result.is_ok() { Self::INTERVAL } else { 2 * self.pause.min(Self::INTERVAL) };
-        Ok(Progress::Throttled(self.pause))
+        run_job(&self.labeller, self.job, &self.volume_id).await?;
+        self.pause = Self::INTERVAL;
+        Ok(Progress::Idle)
     }
 }
 

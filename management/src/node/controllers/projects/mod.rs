@@ -10,6 +10,7 @@ pub mod reports;
 mod sessions;
 
 use crate::node::bricks::Bricks;
+use crate::node::context::Context;
 use crate::node::context::{Progress, Worker};
 use anyhow::Result;
 use brickraft_brick::replica::BrickId;
@@ -37,6 +38,7 @@ impl ProjectSupervisor {
 }
 
 impl Worker for ProjectSupervisor {
+    const NAME: &'static str = "quota-supervisor";
     /// Between two checks for work while no record changes.
     const INTERVAL: Duration = Duration::from_millis(500);
 
@@ -46,9 +48,9 @@ impl Worker for ProjectSupervisor {
         let reports = |brick: &u64| view.bricks.get(brick).is_some_and(|record| view.project_config(&record.volume).is_some());
         let bricks = self.bricks.all().iter().map(|brick| brick.id).filter(reports).collect();
         let reporter = |brick| Reporter { cx: cx.clone(), bricks: self.bricks.clone(), ledgers: self.ledgers.clone(), brick, synced: None };
-        keep_running(&mut self.reporters, bricks, usize::MAX, reporter);
+        keep_running(cx, &mut self.reporters, bricks, usize::MAX, reporter);
         let due = if cx.cluster.is_leader() { labelling::due(&self.labeller, &view) } else { Vec::new() };
-        keep_running(&mut self.jobs, due, JOBS_MAX, |(job, volume_id)| self.labeller.clone().worker(job, volume_id));
+        keep_running(cx, &mut self.jobs, due, JOBS_MAX, |(job, volume_id)| self.labeller.clone().worker(job, volume_id));
         records.sessions.expire();
         self.ledgers.expire(cx);
         Ok(if self.bricks.is_stopping() { Progress::Done } else { Progress::Idle })
@@ -57,6 +59,7 @@ impl Worker for ProjectSupervisor {
 
 /// Keeps a task running for up to `limit` of the `wanted` keys, and ends the other tasks.
 pub fn keep_running<K: Ord + Clone, W: Worker + 'static>(
+    cx: &Context,
     tasks: &mut BTreeMap<K, Guard>,
     wanted: Vec<K>,
     limit: usize,
@@ -65,7 +68,7 @@ pub fn keep_running<K: Ord + Clone, W: Worker + 'static>(
     tasks.retain(|key, _| wanted.contains(key));
     for key in wanted {
         if tasks.len() < limit {
-            tasks.entry(key).or_insert_with_key(|key| task::spawn(start(key.clone()).run()).guard());
+            tasks.entry(key).or_insert_with_key(|key| task::spawn(start(key.clone()).run(cx.cluster.services())).guard());
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::ledger::Ledger;
 use crate::node::bricks::Bricks;
+use crate::node::context::Subject;
 use crate::node::context::{Context, Progress, Worker, exists};
 use crate::protocol::{ANSWER_TIMEOUT, Ask};
 use crate::quota::{Gauge, Limit, NearLimit, Quota};
@@ -34,8 +35,13 @@ pub struct Reporter {
 }
 
 impl Worker for Reporter {
+    const NAME: &'static str = "quota-reports";
     /// The pause after a report that failed, and while the brick is closed.
     const INTERVAL: Duration = Duration::from_millis(100);
+
+    fn subject(&self) -> Subject {
+        Subject::Brick(self.brick)
+    }
 
     async fn work(&mut self) -> Result<Progress> {
         let (cx, brick, term) = (&self.cx, self.brick, self.cx.cluster.member().last_status().term);

@@ -6,6 +6,7 @@
 pub mod cron;
 
 use super::snapshots::{self, coordinator::Coordinator};
+use crate::node::context::Subject;
 use crate::node::context::claims::is_receiving;
 use crate::node::context::{BATCH_MAX, Change, Context, Progress, Worker, clock_s, started, unchanged};
 use crate::records::ClusterView;
@@ -38,6 +39,7 @@ impl Scheduler {
 }
 
 impl Worker for Scheduler {
+    const NAME: &'static str = "schedule-supervisor";
     const INTERVAL: Duration = Duration::from_secs(1);
 
     async fn work(&mut self) -> Result<Progress> {
@@ -51,7 +53,7 @@ impl Worker for Scheduler {
         for volume in wanted {
             let runner =
                 || Runner { cx: cx.clone(), coordinator: self.coordinator.clone(), volume: volume.clone(), attempts: BTreeMap::new() };
-            self.volumes.entry(volume.clone()).or_insert_with(|| task::spawn(runner().run()).guard());
+            self.volumes.entry(volume.clone()).or_insert_with(|| task::spawn(runner().run(cx.cluster.services())).guard());
         }
         delete_stale(cx, &view).await.map(|()| Progress::Idle)
     }
@@ -77,7 +79,12 @@ struct Runner {
 }
 
 impl Worker for Runner {
+    const NAME: &'static str = "snapshot-schedules";
     const INTERVAL: Duration = Scheduler::INTERVAL;
+
+    fn subject(&self) -> Subject {
+        Subject::Volume(self.volume.clone())
+    }
 
     async fn work(&mut self) -> Result<Progress> {
         let (cx, before, now) = (&*self.cx, self.cx.cluster.view(), clock_s());

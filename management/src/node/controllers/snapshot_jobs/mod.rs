@@ -124,6 +124,7 @@ fn conflicts(view: &ClusterView, job: &Job, other: &Job) -> bool {
 pub struct JobRunner(pub Rc<Context>, pub Threads<String, JobState>);
 
 impl Worker for JobRunner {
+    const NAME: &'static str = "restore-supervisor";
     const INTERVAL: Duration = LEASE;
 
     async fn work(&mut self) -> Result<Progress> {

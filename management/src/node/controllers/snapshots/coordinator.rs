@@ -7,6 +7,7 @@ use super::groups::{Groups, Primary, primaries};
 use super::records::{self, current_view, in_state, put};
 use super::{plan, reconcile};
 use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER, Progress, TRIES_MAX, Worker, claims::is_receiving, started, unchanged};
+use crate::node::context::{Service, Subject};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::protocol::ANSWER_TIMEOUT;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
@@ -14,7 +15,7 @@ use crate::snapshot::{NewSnapshot, STILL_LABELLING, SnapshotRecord, SnapshotStat
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::{now, since, task};
-use brickraft_vocabulary::fop::Errno;
+use brickraft_management_protocol::internal::jobs::JobError;
 use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::normalize;
@@ -35,8 +36,8 @@ struct Request {
     answer: oneshot::Sender<Result<SnapshotRecord>>,
 }
 
-#[derive(Default)]
 struct VolumeState {
+    service: Arc<Service>,
     queue: RefCell<Vec<Request>>,
     is_running: Cell<bool>,
     barrier: Cell<Barrier>,
@@ -44,10 +45,16 @@ struct VolumeState {
     seeded: RefCell<BTreeSet<BrickId>>,
     /// Whether the last reconciliation has succeeded.
     is_durable: Cell<bool>,
-    /// The last round has failed because a brick's disk has.
-    has_io_error: Cell<bool>,
     /// While these stay the same, there is nothing to reconcile.
     settled: RefCell<Option<(Vec<Primary>, Arc<Snapshots>)>>,
+}
+
+impl VolumeState {
+    fn new(cx: &Context, volume: &VolumeRecord) -> Rc<Self> {
+        let service = cx.cluster.services().register("snapshots", Subject::Volume(volume.name.clone()));
+        let (queue, is_running, barrier, seeded, is_durable, settled) = Default::default();
+        Rc::new(Self { service, queue, is_running, barrier, seeded, is_durable, settled })
+    }
 }
 
 pub struct Coordinator {
@@ -70,9 +77,9 @@ impl Coordinator {
         volume.format_level() < FormatLevel::V4 || self.volumes.borrow().get(&volume.id).is_some_and(has_all)
     }
 
-    /// Whether a disk's errors keep the groups of a volume from getting its markers.
-    pub fn has_io_error(&self, volume: &VolumeRecord) -> bool {
-        self.volumes.borrow().get(&volume.id).is_some_and(|state| state.has_io_error.get())
+    /// What keeps the groups of a volume from getting its markers, unless it is likely to pass.
+    pub fn lasting_error(&self, volume: &VolumeRecord) -> Option<JobError> {
+        self.volumes.borrow().get(&volume.id)?.service.lasting_error()
     }
 
     /// Takes a snapshot. This server must be the leader.
@@ -104,7 +111,7 @@ impl Coordinator {
 
     /// Starts the volume's task, unless it runs.
     fn start(&self, volume: &VolumeRecord) -> Rc<VolumeState> {
-        let state = self.volumes.borrow_mut().entry(volume.id.clone()).or_default().clone();
+        let state = self.volumes.borrow_mut().entry(volume.id.clone()).or_insert_with(|| VolumeState::new(&self.cx, volume)).clone();
         if !state.is_running.replace(true) {
             let (cx, name, id, barrier) = (self.cx.clone(), volume.name.clone(), volume.id.clone(), state.barrier.take());
             task::spawn(VolumeTask { cx, projects: self.projects.clone(), name, id, barrier, state: state.clone() }.run());
@@ -124,6 +131,7 @@ impl Coordinator {
 }
 
 impl Worker for Rc<Coordinator> {
+    const NAME: &'static str = "snapshot-supervisor";
     const INTERVAL: Duration = LEASE;
 
     async fn work(&mut self) -> Result<Progress> {
@@ -151,10 +159,7 @@ struct VolumeTask {
 impl VolumeTask {
     async fn run(mut self) {
         loop {
-            let result = Box::pin(self.round()).await;
-            // A brick's error arrives as text.
-            self.state.has_io_error.set(result.as_ref().is_err_and(|e| format!("{e:#}").contains(&Errno::EIO.to_string())));
-            match result {
+            match Box::pin(self.round()).await.inspect(|_| self.state.service.succeeded()) {
                 Ok(true) => continue,
                 Ok(false) => {}
                 Err(e) => self.fail(&e).await,
@@ -169,7 +174,7 @@ impl VolumeTask {
 
     /// Requests are retried for as long as a failover may take.
     async fn fail(&self, e: &Error) {
-        tracing::debug!(volume = self.name, "cannot update the snapshots: {e:#}");
+        self.state.service.failed(e, MARGIN);
         let is_over = |request: &mut Request| since(*request.first_failure.get_or_insert_with(now)) >= PEER_ANSWER;
         for request in self.state.queue.borrow_mut().extract_if(.., is_over) {
             let _ = request.answer.send(Err(anyhow!("{e:#}")));

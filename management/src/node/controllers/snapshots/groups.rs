@@ -1,5 +1,6 @@
 //! Calls the primaries of a volume.
 
+use crate::node::context::failure::typed_refusal;
 use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER};
 use crate::protocol::ANSWER_TIMEOUT;
 use crate::records::{ClusterView, VolumeRecord};
@@ -61,7 +62,7 @@ impl<'a> Groups<'a> {
             answer = cx.ask_json(view, record.node, &request, timeout) => answer,
             true = cx.cluster.wait_for(timeout, &is_replaced) => Err(anyhow!("another brick has taken over")),
         };
-        answer.map_err(|e| anyhow!("the replica group of {record} is not ready: {e:#} (brickraft volume status {name})"))
+        answer.map_err(|e| typed_refusal(anyhow!("the replica group of {record} is not ready: {e:#} (brickraft volume status {name})")))
     }
 
     /// Calls all primaries at once, and returns at the first failure.

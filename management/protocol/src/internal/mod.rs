@@ -1,0 +1,7 @@
+//! What is public only so that other crates of this workspace can reach it. It may change in any release.
+
+pub mod access;
+pub mod compat;
+pub mod jobs;
+pub mod request;
+pub mod status;
