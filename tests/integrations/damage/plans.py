@@ -59,6 +59,7 @@ REPLAYS = {
     ("survivor", "mid-heal", "read", 2, 5): ["brick index entry *", "brick .brickraft entry remove"],
     ("secondary", "clean", "list", 3, 5): ["brick far entry remove"],
     ("survivor", "stopped", "list", 2, 5): ["large it size flip", "striped it data truncate"],
+    ("survivor", "mid-heal", "list", 2, 5): ["directory it names revert"],
     ("survivor", "mid-heal", "scrub", 2, 5): ["directory far/top.ID entry remove", "striped far/ID.it inode remove"],
     ("survivor", "stopped", "heal", 2, 5): ["directory it inode zero", "* * tree remove"],
     ("survivor", "stopped", "rebalance", 2, 5): ["brick far/snapshots/1 inode unreadable"],

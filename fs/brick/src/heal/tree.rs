@@ -270,10 +270,7 @@ pub(super) async fn heal_names(cx: &Cx, dir: Gfid, names: &BTreeSet<Bytes>) -> R
         if identify_foreign(cx, dir, &wanted, &found).await? {
             (wanted, found) = look().await?;
         }
-        // A name that only the source has may be one that a lost write has brought back.
-        if (!surplus(&found, &wanted).is_empty() && are_names_left_to_repair(cx, dir).await?)
-            || !review_names(cx, dir, surplus(&wanted, &found), None).await?
-        {
+        if !may_add(cx, dir, &surplus(&found, &wanted)).await? || !review_names(cx, dir, surplus(&wanted, &found), None).await? {
             break;
         }
         changed |= take_away_others(cx, dir, &wanted, &found, false).await?;
@@ -284,6 +281,23 @@ pub(super) async fn heal_names(cx: &Cx, dir: Gfid, names: &BTreeSet<Bytes>) -> R
         cx.healed();
     }
     Ok(())
+}
+
+/// A name that only the source has may be one that a lost write has brought back, and the target would seal it as right.
+/// False: the names wait for a comparison of the whole directory, or for the repair between copies in sync.
+async fn may_add(cx: &Cx, dir: Gfid, added: &[&NameEntry]) -> Result<bool, Errno> {
+    if added.is_empty() || !cx.peers.is_target_stale {
+        return Ok(added.is_empty() || !are_names_left_to_repair(cx, dir).await?);
+    }
+    // An operation that gives a name also changes its object. So a large directory is rarely listed.
+    let is_suspect = added.iter().any(|entry| cx.is_unchanged(entry.gfid));
+    let found =
+        if is_suspect { seals::inspect_fully(cx, cx.source, dir, true).await? } else { seals::inspect(cx, cx.source, dir, true).await? };
+    if is_left_to_repair(cx, dir, &found).await? {
+        return Ok(false);
+    }
+    found.has_wrong_names().then(|| cx.look_at(dir, true));
+    Ok(!found.has_wrong_names())
 }
 
 /// Takes the names away that the source does not have, or for another object. True: there were some.

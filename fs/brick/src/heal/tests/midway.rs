@@ -159,6 +159,45 @@ fn a_name_that_is_restored_does_not_hide_the_loss_of_another() {
 }
 
 #[test]
+fn a_deleted_name_that_comes_back_on_the_source_is_not_sealed_on_the_target() {
+    let (parent, gfid, name, mode, uid, gid) = (OBJECT, Gfid([2; 16]), Bytes::from("deleted"), 0o700, 0, 0);
+    // Only a small directory is listed when it is inspected.
+    for other_names in [0, 2000_u16] {
+        let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let [mut source, mut target] = temp.each_ref().map(dir_store);
+        let (path, mut record, mut len) = (source.path().join("it/deleted"), [0; 128], 0);
+        for store in [&mut target, &mut source] {
+            store.enable();
+            apply(store, 2, &Fop::MkDir { parent: Gfid::ROOT, name: "it".into(), gfid: parent, mode, uid, gid });
+            apply(store, 3, &Fop::Create { parent, name: name.clone(), gfid, mode, uid, gid, open: false });
+            for n in 0..other_names {
+                let gfid = Gfid((u128::from(n) + (3 << 120)).to_be_bytes());
+                apply(store, 4, &Fop::Create { parent, name: format!("{n:040}").into(), gfid, mode, uid, gid, open: false });
+            }
+            len = rustix::fs::getxattr(store.path().join("it/deleted"), XATTR_GFID, &mut record).expect("getxattr");
+            apply(store, 5, &Fop::Unlink { parent, name: name.clone() });
+        }
+        std::fs::write(&path, "").expect("create");
+        rustix::fs::chmod(&path, Mode::RWXU).expect("chmod");
+        rustix::fs::setxattr(&path, XATTR_GFID, &record[..len], XattrFlags::empty()).expect("setxattr");
+        // The journals have the deletion, since no checkpoint has followed it.
+        let mut changes = ChangeSet::new(ChangeLimits::default());
+        changes.note(&Fop::Unlink { parent, name: name.clone() }, 0, &[parent, gfid]);
+        let (plan, names) = changes.take_with_names();
+        let absence = Absence { changed: Some(Default::default()), is_journaled: true, ..Absence::default() };
+        run(Healer::of_return(plan, names, RETURNING, absence), [&mut source, &mut target], usize::MAX, || ());
+        if other_names == 0 {
+            assert!(!path.exists() && !target.path().join("it/deleted").exists());
+        } else if let Ok(SealReturn::Evidence(found)) = SealStore::execute(&mut target, &SealCall::Inspect { gfid: parent, lists: true }) {
+            let names = std::fs::read_dir(target.path().join("it")).expect("list").count();
+            assert!(names == other_names.into() || found.has_wrong_names() || found.is_broken(), "{found:?}");
+        } else {
+            panic!("the target's directory cannot be inspected");
+        }
+    }
+}
+
+#[test]
 fn an_end_that_is_lost_with_an_inode_write_is_never_copied_as_a_hole() {
     const HALF: usize = 3 << 19;
     let (parent, gfid, mode, uid, gid) = (Gfid::ROOT, OBJECT, 0o700, 0, 0);
