@@ -1,5 +1,6 @@
 //! The pages are true: their links resolve, the tests that docs/ names exist, and the house rules that a machine can check hold.
 
+mod layers;
 mod links;
 
 use std::fs;

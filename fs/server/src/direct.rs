@@ -1,4 +1,4 @@
-//! The connections for direct reads (`fs/volume/src/direct.rs`). They do not count as connections of their session, so closing one
+//! The connections for direct reads (`fs/volume/src/group/direct/mod.rs`). They do not count as connections of their session, so closing one
 //! releases nothing.
 
 use crate::admission::Admission;

@@ -12,7 +12,7 @@ use super::placement::capacity::Capacity;
 use super::routing::Router;
 use super::routing::requests::{Fenced, is_unanswered, sync};
 use super::unexpected;
-use crate::parallel::in_parallel;
+use crate::support::parallel::in_parallel;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::intent::UNCACHED;

@@ -21,7 +21,7 @@ struct Level {
 }
 
 impl<V: Translator> Distribute<V> {
-    /// See [`crate::maintenance::Maintenance::locate`].
+    /// See [`crate::jobs::maintenance::Maintenance::locate`].
     pub(crate) fn locate(&self, wanted: &[Gfid], go_on: &dyn Fn() -> bool) -> Result<BTreeMap<Gfid, String>, Errno> {
         let (caller, wants_chunks) = (&Caller::process(), wanted.iter().copied().any(is_chunk));
         let level = |dir, path| Level { dir, path, cookie: Some(0), page: Vec::new() };

@@ -12,8 +12,8 @@ mod resume;
 
 use super::backoff::Backoff;
 use super::routing::Router;
-use super::routing::requests::OPTIONAL;
-use crate::rebalance::TABLE_DELAY_MAX;
+use crate::support::timeouts::OPTIONAL;
+use crate::support::timeouts::TABLE_DELAY_MAX;
 use brickraft_driver as driver;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Mutex, MutexGuard};

@@ -16,6 +16,7 @@
 mod backoff;
 mod check;
 mod chunks;
+pub(crate) mod clients;
 mod locate;
 mod locks;
 mod namespace;
@@ -30,12 +31,14 @@ mod stream;
 pub(crate) mod tests;
 mod transactions;
 
-use crate::clients::Clients;
+use crate::distribute::clients::Clients;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::copy::Piece;
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, LockHow, Reply};
+use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::project::components;
@@ -53,13 +56,14 @@ pub(crate) use placement::capacity::add_space;
 pub(crate) use placement::wide;
 use pointers::{At, Pointers};
 use routing::Router;
-pub(crate) use routing::SMALL_VOLUME_GROUPS_MAX;
-pub(crate) use routing::map::Known;
 use routing::map::Source;
-pub(crate) use routing::requests::{OPTIONAL, intents_directory};
+pub(crate) use routing::requests::intents_directory;
 use std::sync::Arc;
 use transactions::Transactions;
 pub(crate) use transactions::pending::BACKGROUND;
+
+/// Bypasses the mount's cache and its write-behind.
+pub(crate) const DIRECT: Through = Through { fence: UNCACHED, hold: 0 };
 
 /// Within this layer: a name has changed since it was looked at, so begin anew.
 const CHANGED: Errno = Errno::EREMOTE;

@@ -3,7 +3,8 @@
 //! The directory has a file for each file that was written, with the data at its offsets, and `manifest.jsonl` with a line for each change.
 
 use super::BACKGROUND;
-use super::replay::{Replay, Undelivered};
+use super::replay::Replay;
+use crate::cache::writeback::undelivered::Undelivered;
 use brickraft_driver as driver;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::stripe::is_chunk;

@@ -7,10 +7,11 @@
 //! It works in legs ([`brickraft_vocabulary::walk`]), but follows the tree, so that its cost is that of the project. It goes depth first
 //! and takes subdirectories in gfid order, so its cursor is a path that is valid on any brick.
 
+use super::Distribute;
 use super::pointers::At;
 use super::stream::stream;
-use super::{Distribute, OPTIONAL};
-use crate::parallel::in_parallel;
+use crate::support::parallel::in_parallel;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::inspection::{Inspection, Orphans};

@@ -5,7 +5,8 @@
 
 use super::Distribute;
 use super::pointers::{At, Entry};
-use super::routing::requests::OPTIONAL;
+use crate::cache::writeback::undelivered::Undelivered;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver::collections::HashSet;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, Reply, TimeSpec, if_any};
@@ -16,49 +17,9 @@ use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use rustix::fs::OFlags;
 
-/// A deferred operation to replay.
-#[derive(Debug)]
-pub(crate) struct Undelivered<'a> {
-    pub(crate) fop: &'a Fop,
-    pub(crate) data: &'a [u8],
-    pub(crate) time: TimeSpec,
-    /// Of a rename: the object that moves, and the one that it replaces.
-    pub(crate) renamed: &'a [Gfid],
-    /// Of an append: the file's size afterwards.
-    pub(crate) end: u64,
-    /// It may have been executed.
-    pub(crate) is_in_doubt: bool,
-    /// Its group has refused it as a conflict.
-    pub(crate) is_conflict: bool,
-}
-
-impl Undelivered<'_> {
-    /// The object that it creates, changes or moves.
-    pub(crate) fn object(&self) -> Option<Gfid> {
-        match self.fop {
-            Fop::Fsync { gfid, .. } | Fop::Leave { gfid, .. } => Some(*gfid),
-            fop => fop.effects().object().or(fop.creates().map(|(_, new)| new)).or(self.renamed.first().copied()),
-        }
-    }
-
-    /// The file and the offset of its data.
-    pub(super) fn written(&self) -> Option<(Gfid, u64)> {
-        match *self.fop {
-            Fop::Write { gfid, offset } => Some((gfid, offset)),
-            Fop::Append { gfid } => Some((gfid, self.end.saturating_sub(self.data.len() as u64))),
-            _ => None,
-        }
-    }
-
-    /// The object that loses a name.
-    fn unlinked(&self) -> Option<Gfid> {
-        if let Fop::Leave { gfid, .. } = self.fop { Some(*gfid) } else { self.renamed.get(1).copied() }
-    }
-
-    /// The name that it gives to its object.
-    fn new_name(&self) -> Option<At<'_>> {
-        self.fop.names().last().filter(|_| !matches!(self.fop, Fop::Leave { .. })).map(|(parent, name)| At { parent, name })
-    }
+/// The name that an operation gives to its object.
+fn new_name(fop: &Fop) -> Option<At<'_>> {
+    fop.names().last().filter(|_| !matches!(fop, Fop::Leave { .. })).map(|(parent, name)| At { parent, name })
 }
 
 /// Replays the operations of one group's queue.
@@ -152,7 +113,7 @@ impl<V: Translator> Replay<'_, V> {
     }
 
     fn has_new_name(&self, op: &Undelivered<'_>) -> Result<bool, Errno> {
-        op.new_name().map_or(Ok(false), |at| Ok(self.find(op, at)?.is_some()))
+        new_name(op.fop).map_or(Ok(false), |at| Ok(self.find(op, at)?.is_some()))
     }
 
     fn is_appended(&self, gfid: Gfid, op: &Undelivered<'_>) -> Result<bool, Errno> {

@@ -1,11 +1,14 @@
 //! Connects each group's write-behind to the other groups, for changes whose buckets moved while they were deferred.
 
 use super::Groups;
+use crate::cache::writeback::undelivered::Undelivered;
+use crate::config::known::Known;
+use crate::distribute::Distribute;
 use crate::distribute::put_aside::manifest;
-use crate::distribute::replay::{Replay, Undelivered};
-use crate::distribute::{Distribute, Known};
-use crate::view::View;
-use crate::{ASK_AGAIN, incidents};
+use crate::distribute::replay::Replay;
+use crate::shared::view::View;
+use crate::stack::incidents;
+use crate::support::timeouts::ASK_AGAIN;
 use brickraft_driver::sync::Mutex;
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::Caller;

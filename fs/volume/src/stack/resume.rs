@@ -6,12 +6,14 @@
 //! would let an unlinked file vanish. So each open file is opened again, and the *surplus* is released after its last close.
 
 use super::VolumeClient;
+use crate::cache::WriteBehind;
+use crate::config::client_options::ClientOptions;
 use crate::distribute::Distribute;
-use crate::network::Network;
-use crate::session::Session;
-use crate::view::View;
-use crate::write_behind::WriteBehind;
-use crate::{ClientOptions, GroupClient, news};
+use crate::group::GroupClient;
+use crate::group::session::Session;
+use crate::shared::network::Network;
+use crate::shared::view::View;
+use crate::stack::news;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;

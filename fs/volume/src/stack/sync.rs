@@ -1,10 +1,10 @@
 //! syncfs and the unmount. All groups deliver before any syncs or closes, because a replay takes changes from one group to another.
 
 use super::Groups;
-use crate::ASK_AGAIN;
-use crate::distribute::OPTIONAL;
-use crate::lease::LeaseClient;
-use crate::parallel::in_parallel;
+use crate::group::lease::LeaseClient;
+use crate::support::parallel::in_parallel;
+use crate::support::timeouts::ASK_AGAIN;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver::sync::mpsc;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;

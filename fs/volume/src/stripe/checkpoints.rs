@@ -7,7 +7,7 @@
 use super::sizes::SizedHead;
 use super::{Stripe, lock, retry};
 use crate::distribute::BACKGROUND;
-use crate::parallel::in_parallel;
+use crate::support::parallel::in_parallel;
 use brickraft_driver::sync::Mutex;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE, User};

@@ -5,7 +5,7 @@
 
 use super::sizes::SizedHead;
 use super::{Stripe, lock, retry};
-use crate::parallel::in_parallel;
+use crate::support::parallel::in_parallel;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::copy::{CopyRange, Piece};
 use brickraft_vocabulary::fop::{Errno, Gfid};

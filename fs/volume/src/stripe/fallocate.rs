@@ -2,10 +2,11 @@
 //! the space that it took is freed. A brick does that for one object; this module does it for the objects before the one that failed.
 
 use super::loss::damaged;
-use super::sizes::{DIRECT, SizedHead};
+use super::sizes::SizedHead;
 use super::write::Handle;
 use super::{Stripe, retry};
 use crate::distribute::BACKGROUND;
+use crate::distribute::DIRECT;
 use brickraft_copy::calls::HealReturn;
 use brickraft_copy::ranges::{Ranges, round_down, round_up, subtract};
 use brickraft_vocabulary::caller::Caller;

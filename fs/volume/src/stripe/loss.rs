@@ -5,9 +5,10 @@
 //!   change nothing, because a stalled writer may still deliver the rest. The next writer truncates the file there.
 //! - Anything else is damage. The lost range gives EIO, and so does a change that would turn it into a hole.
 
-use super::sizes::{DIRECT, SizedHead};
+use super::sizes::SizedHead;
 use super::{Stripe, checkpoints, lock};
-use crate::distribute::OPTIONAL;
+use crate::distribute::DIRECT;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::fop::{Errno, Gfid};

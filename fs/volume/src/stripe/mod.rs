@@ -18,8 +18,8 @@ mod sync;
 mod usage;
 mod write;
 
+use crate::cache::writeback::last_outcome;
 use crate::distribute::Distribute;
-use crate::writeback::last_outcome;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::WriteErrors;
@@ -31,7 +31,6 @@ use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
-pub(crate) use sizes::DIRECT;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

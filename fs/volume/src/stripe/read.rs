@@ -3,7 +3,7 @@
 use super::loss::damaged;
 use super::sizes::SizedHead;
 use super::{Stripe, lock};
-use crate::direct::read_into_part;
+use crate::group::direct::read_into_part;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::intent::UNCACHED;

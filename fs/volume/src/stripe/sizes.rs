@@ -1,10 +1,10 @@
 //! Compares the chunks of a striped file with the sizes that its head requires ([`ChunkSizes`]).
 
 use crate::distribute::Chunks;
-use crate::parallel::in_parallel;
+use crate::distribute::DIRECT;
+use crate::support::parallel::in_parallel;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid, Reply};
-use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::stripe::{ChunkSizes, Head, Measured, SizeOp, StripeOp, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
@@ -39,9 +39,6 @@ impl SizedHead {
         is_needed.then_some(SizeOp::Checkpoint(report))
     }
 }
-
-/// Bypasses the mount's cache and its write-behind.
-pub(crate) const DIRECT: Through = Through { fence: UNCACHED, hold: 0 };
 
 impl<V: Translator> Chunks<V> {
     /// From the cache if there is a lease.

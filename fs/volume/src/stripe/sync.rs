@@ -2,9 +2,10 @@
 //!
 //! An fsync begins with a *checkpoint*: it syncs the chunks, and then has the head record their sizes.
 
-use super::sizes::{DIRECT, SizedHead};
+use super::sizes::SizedHead;
 use super::{Stripe, lock, retry};
-use crate::parallel::in_parallel;
+use crate::distribute::DIRECT;
+use crate::support::parallel::in_parallel;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, if_any};

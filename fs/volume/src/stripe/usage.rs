@@ -3,7 +3,7 @@
 //! The size of a torn file ([`super::loss`]) is corrected in the same pass.
 
 use super::{Stripe, lock};
-use crate::distribute::OPTIONAL;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::steps::Outcome;

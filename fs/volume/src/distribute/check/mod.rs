@@ -13,7 +13,7 @@ use super::pointers::{At, Entry, Pointer, Pointers};
 use super::routing::Router;
 use super::routing::requests::sync;
 use super::stream::stream;
-use crate::check::{Findings, GroupCheck, Stage};
+use crate::config::check::{Findings, GroupCheck, Stage};
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply, SetAttr, if_any};

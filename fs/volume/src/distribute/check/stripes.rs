@@ -1,7 +1,7 @@
 //! The part of `volume check` that compares the layouts of striped files with the chunks that exist.
 
 use super::Checker;
-use crate::stripe::DIRECT;
+use crate::distribute::DIRECT;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::intent::UNCACHED;

@@ -1,8 +1,8 @@
 //! Frees the space that a truncated or deleted file no longer needs in its chunks.
 
 use super::{Chunks, fsync};
+use crate::distribute::DIRECT;
 use crate::distribute::routing::requests::sync;
-use crate::stripe::DIRECT;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply, SetAttr, if_any};
 use brickraft_vocabulary::intent::UNCACHED;

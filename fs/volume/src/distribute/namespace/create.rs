@@ -9,9 +9,10 @@
 
 use super::Namespace;
 use crate::distribute::pointers::{At, Pointer};
-use crate::distribute::routing::requests::{OPTIONAL, erase, is_unanswered, sync};
+use crate::distribute::routing::requests::{erase, is_unanswered, sync};
 use crate::distribute::transactions::pending::Stage;
 use crate::distribute::{CHANGED, shown, unexpected};
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
 use brickraft_vocabulary::acl;
 use brickraft_vocabulary::caller::Caller;

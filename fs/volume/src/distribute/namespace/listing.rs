@@ -5,8 +5,8 @@
 
 use super::Namespace;
 use crate::distribute::pointers::At;
-use crate::distribute::routing::requests::OPTIONAL;
 use crate::distribute::{seen, unexpected};
+use crate::support::timeouts::OPTIONAL;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::far_name;

@@ -7,8 +7,9 @@
 use super::Namespace;
 use crate::distribute::CHANGED;
 use crate::distribute::pointers::{At, Entry, Pointer};
-use crate::distribute::routing::requests::{Fenced, OPTIONAL, sync};
+use crate::distribute::routing::requests::{Fenced, sync};
 use crate::distribute::transactions::pending::Stage;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, if_any};

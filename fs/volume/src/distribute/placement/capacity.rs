@@ -1,8 +1,8 @@
 //! How full the groups are, as far as this mount has looked, and which of them do not answer.
 
 use crate::distribute::routing::Router;
-use crate::distribute::routing::requests::OPTIONAL;
 use crate::distribute::unexpected;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;

@@ -2,9 +2,9 @@
 //! deleted file a moment later. So a mount believes `EDQUOT` only after it has brought the figures up to date.
 
 use super::Router;
-use super::requests::OPTIONAL;
 use crate::distribute::backoff::{Backoff, RETRY_MAX};
-use crate::parallel::in_parallel;
+use crate::support::parallel::in_parallel;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid};

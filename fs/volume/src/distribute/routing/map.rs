@@ -1,28 +1,13 @@
 //! What a mount knows of where things are, and how it learns more.
 
 use super::Router;
+use crate::config::known::Known;
 use crate::distribute::backoff::{Backoff, RETRY_MAX};
-use crate::record::BucketTable;
 use brickraft_driver as driver;
 use brickraft_driver::sync::{RwLock, RwLockReadGuard};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::translator::Translator;
-
-/// The groups of a volume, as somebody knows them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
-    /// Which group has which buckets.
-    pub(crate) table: BucketTable,
-    /// The numbers of the groups that there are.
-    pub(crate) groups: Vec<usize>,
-    /// There is one group, and it knows nothing of others.
-    pub(crate) is_plain: bool,
-    /// A group of which less is free, in percent, gets no new files while others have room.
-    pub(crate) keep_free: u64,
-    /// See `features.shard-block-size`; `None`: striping is off.
-    pub(crate) stripes_from: Option<u64>,
-}
 
 /// Whoever knows more than the mount: what is known by now, or, given a version, after a search for a newer table.
 pub(crate) type Source = Box<dyn Fn(Option<u64>) -> Known + Send + Sync>;

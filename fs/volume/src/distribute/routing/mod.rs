@@ -11,8 +11,11 @@ use super::backoff::Backoff;
 use super::placement::History;
 use super::subject;
 use super::transactions::pending::Pending;
-use crate::clients::Clients;
-use crate::parallel::in_parallel;
+use crate::config::known::Known;
+use crate::config::known::SMALL_VOLUME_GROUPS_MAX;
+use crate::distribute::clients::Clients;
+use crate::support::parallel::in_parallel;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver::sync::RwLockReadGuard;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
@@ -21,13 +24,9 @@ use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::steps::Outcome;
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
-use map::{Known, Map, Source};
+use map::{Map, Source};
 use opened::Opened;
-use requests::OPTIONAL;
 use std::sync::Arc;
-
-/// In a larger volume a mount opens its session with a group only when it needs it, and `df` asks one server.
-pub(crate) const SMALL_VOLUME_GROUPS_MAX: usize = 16;
 
 /// The clients of the groups, the bucket table, and the files that are open at each group.
 pub(crate) struct Router<V> {

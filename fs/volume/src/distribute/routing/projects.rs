@@ -1,8 +1,8 @@
 //! What operations on several groups, and `df`, need to know of [projects](brickraft_vocabulary::project).
 
 use super::Router;
-use super::requests::OPTIONAL;
 use crate::distribute::unexpected;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid, Reply, StatFs};
 use brickraft_vocabulary::project::{ProjectId, ProjectOp};

@@ -10,10 +10,6 @@ use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-/// How long a system call waits for a group that it can do without.
-pub(crate) const OPTIONAL: Duration = Duration::from_secs(2);
 
 /// An operation and the token of the intent that it is done under, or [`UNCACHED`].
 pub(crate) type Fenced = (Fop, u64);

@@ -2,7 +2,7 @@
 
 use super::groups::{Life, Mount, Servers};
 use super::tree::{Op, act, dump, walk};
-use crate::check::{Findings, GroupCheck, Stage};
+use crate::config::check::{Findings, GroupCheck, Stage};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::volume::Volume;

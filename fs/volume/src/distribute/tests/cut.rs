@@ -4,8 +4,8 @@
 use super::groups::{Life, Servers};
 use super::model::check_far;
 use super::tree::{Dump, Op, act, dump, random_op, walk};
-use crate::check::Findings;
-use crate::soak::scaled;
+use crate::config::check::Findings;
+use crate::support::soak::scaled;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;

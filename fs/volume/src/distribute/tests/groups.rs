@@ -1,7 +1,8 @@
 //! Groups in memory, each one store, a table of locks and a gate, and mounts that may die after any request.
 
-use crate::distribute::{Distribute, Known};
-use crate::record::{BucketTable, VolumeRecord, VolumeStatus};
+use crate::config::known::Known;
+use crate::config::record::{BucketTable, VolumeRecord, VolumeStatus};
+use crate::distribute::Distribute;
 use brickraft_brick::replica::buckets;
 use brickraft_brick::store::{BrickMeta, BrickStore, DataDone, DataOp, OpCtx, SimStore};
 use brickraft_vocabulary::caller::Caller;

@@ -3,7 +3,7 @@
 use super::groups::{Client, Life, Mount, Servers};
 use super::tree::{act, dump, random_op};
 use crate::distribute::Distribute;
-use crate::soak::scaled;
+use crate::support::soak::scaled;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::parse_far_name;
 use brickraft_vocabulary::volume::Volume;

@@ -2,7 +2,7 @@
 
 use super::groups::Servers;
 use super::tree::{Op, act, walk};
-use crate::maintenance::{LabelCursor, Labelling};
+use crate::jobs::maintenance::{LabelCursor, Labelling};
 use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects};
 
 #[test]

@@ -1,7 +1,8 @@
 //! The intents of this mount that are not resolved yet. A background thread resolves them in batches; an fsync does not wait for that.
 
 use super::Transactions;
-use crate::distribute::routing::requests::{OPTIONAL, is_unanswered};
+use crate::distribute::routing::requests::is_unanswered;
+use crate::support::timeouts::OPTIONAL;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::thread::Parker;
 use brickraft_vocabulary::caller::Caller;

@@ -1,0 +1,7 @@
+//! Small tools that know nothing of volumes.
+
+pub(crate) mod counts;
+pub(crate) mod parallel;
+#[cfg(test)]
+pub(crate) mod soak;
+pub(crate) mod timeouts;
