@@ -24,3 +24,16 @@ fn a_heal_between_ext4_and_xfs_keeps_acls() {
         }
     }
 }
+
+#[test]
+fn a_file_with_an_acl_on_xfs_is_the_same_in_a_snapshot_and_its_clone() {
+    let cluster = Cluster::start_on(["xfs", "ext4", "ext4"]);
+    cluster.create("v", 1, &[0]);
+    let mount = cluster.mount("v", "v", "rw");
+    let shell = |line: &str| run(command(["sh", "-ec", line]).current_dir(&mount.dir));
+    let expected = shell("echo text > file; setfacl -m u:1001:r file; getfattr -dm - file | tail -n +2");
+    cluster.brickraft(&["volume", "snapshot", "create", "s", "v", "no-timestamp"]);
+    assert_eq!(shell("setfacl -b file; getfattr -dm - .snaps/s/file | tail -n +2"), expected);
+    cluster.brickraft(&["--mode", "script", "volume", "snapshot", "clone", "v/copy", "s"]);
+    assert_eq!(shell("getfattr -dm - copy/file | tail -n +2"), expected);
+}

@@ -18,6 +18,7 @@ mod geo;
 mod grow;
 mod heal;
 mod hung_disk;
+mod jobs;
 mod lab;
 mod levels;
 mod locks;

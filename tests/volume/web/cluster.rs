@@ -74,6 +74,18 @@ fn lab() -> Lab {
 }
 
 #[test]
+fn the_page_has_the_findings_of_the_command() {
+    let mut lab = lab();
+    let [h1, h2, _, desk] = &mut lab.hosts[..] else { panic!("four hosts") };
+    h1.ok(&["volume", "set", "rep", "cluster.quorum-type", "fixed", "cluster.quorum-count", "2"]);
+    h2.kill();
+    wait_for("the page says that writes are refused", PATIENCE, || {
+        let verdict = report(desk, "cluster")["verdict"].take();
+        (verdict["state"] == "in danger" && verdict.to_string().contains("writes are refused")).then_some(())
+    });
+}
+
+#[test]
 fn the_page_follows_a_brick_that_dies_and_heals() {
     let mut lab = lab();
     let [h1, h2, h3, desk] = &mut lab.hosts[..] else { panic!("four hosts") };
@@ -102,6 +114,7 @@ fn the_page_follows_a_brick_that_dies_and_heals() {
     page.sees(".brick", &["h2:/srv/rep", "away"]);
     work(&mount, "meanwhile", 40);
     page.sees(".job", &["Heal of h2:/srv/rep", "waiting", "objects left"]);
+    page.sees("#jobs", &["heal", "h2:/srv/rep", "services without errors"]);
     page.picture("degraded");
 
     // With room for a part of what it lacks, the heal lasts until it has been seen.
