@@ -1,4 +1,7 @@
 //! `brickraft stats`: what a mount does, and whom it waits for. It asks only the mount's process, so it works while the servers are down.
+//!
+//! It reads a socket of that process. `fs/fuse/src/counters.rs` counts the kernel's requests, and `fs/volume/src/shared/stats.rs` round
+//! trips, cache hits and lease conflicts. Paths come from the names that the kernel has looked up.
 
 mod locate;
 mod metrics;

@@ -5,6 +5,9 @@
 //! - Each primary counts its own objects and sends a [`Report`] to the leader. It gets a [`Grant`]: a share of what is left. A writer
 //!   waits when that share is used up, and gets `EDQUOT` when nothing is left.
 //! - A mount defers changes only against [`CREDIT`] from the primary. Near a limit it gets none, so the write itself fails.
+//!
+//! Every brick keeps the usage of each bucket and project, and saves it at checkpoints; a rebalance plans from it. After `EDQUOT` a mount
+//! has the groups report, and tries again. The versions of snapshots are charged to an id beside their project's, which has no quota.
 
 use crate::fop::{FALLOC_PUNCH_HOLE, Fop, Gfid};
 use crate::internal::effects::Change;

@@ -2,6 +2,9 @@
 //!
 //! A pass visits objects in gfid order, which is the same on every brick, and so bucket by bucket. It works in *legs*. A leg ends with
 //! nothing left to remember but the [`Walker`], which the pass stores, so its memory is bounded and a restart repeats one leg.
+//!
+//! Bricks store those of heals and scrubs, and the store that of a check. Labelling follows its tree instead, so its cursor is a path.
+//! No bucket lists the *orphans*, which are unlinked but may be open, so heal and scrub add them.
 
 use crate::fop::{Bucket, Gfid};
 use serde::{Deserialize, Serialize};

@@ -7,6 +7,8 @@
 //! one the data is accepted. Any other mismatch is damage, and is never served.
 //!
 //! What needs another copy is listed in [`suspects`]. The primary compares and repairs it (`replica/verify/blocks.rs`).
+//!
+//! The mount verifies direct reads, and the primary all others.
 
 pub mod calls;
 mod edit;

@@ -34,6 +34,13 @@
 //! call each, since users go on meanwhile. Where there is a third, the heal is refused and a scrub makes the source whole
 //! first, since the third has what is newest.
 //!
+//! **A heal needs a `Permit`** to overwrite data or attributes, or to delete a file without holding it. A verdict, a saved copy, or an
+//! absent or equal target yields one. It checks its source's seals (`proof.rs`), and for a lost write before each change of its target.
+//! It believes that an object is absent only while its brick is intact, and pauses while a repair rewrites its source. What it removes
+//! without proof is *held*. Data that it repairs on the primary is then pushed to the bricks that were in sync already.
+//! After a restart of all bricks, the target's copies are current for what has not changed since: where the source is damaged, the
+//! heal leaves them to an arbitration (`replica/verify`).
+//!
 //! **Starting again from nothing is always right**, so an interrupted heal keeps no state; `limbo` is read first. Races
 //! with a changing source (ENOENT, EEXIST and their like) are counted (`Progress::unresolved`), not failed: the `ChangeSet`
 //! that the core keeps from before the bulk round brings those objects up again. The last round runs under freeze and must

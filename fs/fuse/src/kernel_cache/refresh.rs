@@ -9,6 +9,8 @@
 //!
 //! Under an unbroken lease on the whole file only the first step remains. sendfile(2), splice(2) and mappings send no GETATTR, so files
 //! without such a lease are also refreshed periodically.
+//!
+//! READs and WRITEs hold page locks, so they never wait for a refresh. `transfers` orders them against each other.
 
 use super::mappings::is_mapped_by;
 use super::notifier::{Notifier, StatTarget};

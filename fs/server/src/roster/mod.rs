@@ -3,6 +3,8 @@
 //! The *roster* lists the sessions that may rely on leases in the group, each with the buckets where it may have deferred changes. It is
 //! committed to the coordination store before a grant. So a new primary knows whom to wait for, and where, and goes on as soon as they
 //! have reported. A member that stays silent is [revoked](revocations), and its late changes are [fenced](fencing).
+//!
+//! The mount puts the refused changes aside. The store also records who may reclaim locks (`holds`).
 
 mod conflicts;
 mod fencing;

@@ -17,6 +17,8 @@
 //! | `control`, `barrier`, `writers` | answer the coordinator; bring the group and its mounts to rest for a cut |
 //! | `markers`, `trim` | change the list of snapshots; remove the versions of deleted ones |
 //! | `job`, `locks` | talk to the core; keep jobs on one object apart |
+//!
+//! A deleted file is *retired*, not copied. Saving and trimming confirm each failed lookup of a version with a second brick.
 
 mod barrier;
 mod blocks;

@@ -4,6 +4,8 @@
 //!
 //! After a crash the primary's count of a file's opens is uncertain, because opens and closes were deferred or in flight. Too low a count
 //! would let an unlinked file vanish. So each open file is opened again, and the *surplus* is released after its last close.
+//!
+//! For a remount, a mount saves its state in a journal, parks the kernel's requests and executes the new program.
 
 use super::VolumeClient;
 use crate::cache::WriteBehind;

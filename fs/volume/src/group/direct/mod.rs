@@ -1,9 +1,12 @@
 //! Direct reads: past the primary's order, on connections of their own, and from the socket straight to where the data is wanted. They go
 //! to a copy on this host (`cluster.choose-local`), or else to any copy that is in sync (`performance.direct-read`).
 //!
-//! When that is right is decided in `write_behind/direct_reads.rs`. Whatever goes wrong here, the primary is asked in the usual way instead.
+//! When that is right is decided in `cache/direct_reads.rs`. Whatever goes wrong here, the primary is asked in the usual way instead.
 //!
 //! Reads share two [channels](channel) to each brick, so that a small read does not wait behind a stream.
+//!
+//! No thread waits for such a read. Without TLS, a large one is spliced to the socket and received into FUSE's buffer. Read-ahead costs one
+//! copy. Any other read blocks a thread, and is ordered by the primary.
 
 mod channel;
 mod completion;

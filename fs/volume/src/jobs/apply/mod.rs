@@ -9,6 +9,10 @@
 //!
 //! The source never changes, and each step can be repeated. So an applier continues from its last [`Cursor`], whichever later changes each
 //! group has lost. In between the target is not a tree: a [claim](Applier::claim) keeps everybody else away from it.
+//!
+//! The claim also fences earlier appliers, and delays rebalance and check. A directory's clone needs none: it gets its name last. An *undo*
+//! applies the difference between the live tree and a snapshot; a restore that gives up its safety snapshot continues that way.
+//! An applier revokes the tickets under which chunks are freed, so that a delayed request cannot free restored data.
 
 mod attach;
 mod content;
