@@ -11,8 +11,8 @@ use crate::snapshot_policy::PolicyRequest;
 use crate::speaker::Speaker;
 use crate::split_brain::SourceRequest;
 use crate::writer::WriterRequest;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -40,14 +40,16 @@ impl Request {
     /// The error is the text of the refusal.
     pub fn decode(message: &[u8]) -> Result<Self, String> {
         let (json, attachment) = detach(message);
-        serde_json::from_slice(json)
-            .and_then(|json| Self::of(json, attachment))
-            .map_err(|e| format!("invalid request (is it from another version of brickraft?): {e}"))
+        Self::of(json, attachment).map_err(|e| format!("invalid request (is it from another version of brickraft?): {e}"))
     }
 
-    fn of(json: Value, attachment: &[u8]) -> serde_json::Result<Self> {
-        use serde_json::from_value as read;
-        Ok(match json["ask"].as_str().unwrap_or_default() {
+    fn of(json: &[u8], attachment: &[u8]) -> serde_json::Result<Self> {
+        use serde_json::from_slice as read;
+        #[derive(Deserialize)]
+        struct Tag {
+            ask: String,
+        }
+        Ok(match read::<Tag>(json)?.ask.as_str() {
             "snapshot-diff" | "snapshot-diff-page" => Self::Diff(read(json)?),
             "snapshot-restore" | "snapshot-force-restore" | "snapshot-clone" | "snapshot-jobs" | "snapshot-cancel" => {
                 Self::Job(read(json)?)
@@ -58,7 +60,7 @@ impl Request {
             "snapshot-config" | "snapshot-status" | "snapshot-space" => Self::Policy(read(json)?),
             "snapshot-schedule-add" | "snapshot-schedule-list" | "snapshot-schedule-delete" => Self::Policy(read(json)?),
             "snapshot-create" | "snapshot-list" | "snapshot-delete" => Self::Snapshot(read(json)?),
-            "brick-snapshots" => Self::BrickSnapshots(json),
+            "brick-snapshots" => Self::BrickSnapshots(read(json)?),
             "volume-choose-source" | "brick-choose-source" => Self::Source(read(json)?),
             "writer" => Self::Writer(read(json)?),
             _ => match read(json)? {
