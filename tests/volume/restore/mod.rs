@@ -68,6 +68,28 @@ fn restore_at_random(host: &Host, volume: &str, mnt: &Path) -> Vec<(String, Stat
 }
 
 #[test]
+fn reserved_files_keep_their_space_and_sparse_ones_their_holes() {
+    let (lab, mnt) = one_server(2);
+    let host = &lab.hosts[0];
+    // The bricks show the space of chunks exactly, unlike the mount.
+    let used_mib = || -> u64 {
+        let du = run(command(["du", "-smc"]).args(["v0", "v1"].map(|brick| host.path(host.brick(brick)))));
+        du.lines().last().and_then(|total| total.split('\t').next()?.parse().ok()).expect("a total")
+    };
+    let empty = used_mib();
+    sh(&mnt, "fallocate -l 3M small; fallocate -l 45M striped; truncate -s 64M sparse");
+    sh(&mnt, "for file in *; do echo header | dd of=$file conv=notrunc,fsync status=none; done");
+    let state = State::of(&mnt);
+    snapshot(host, "create s v no-timestamp");
+    sh(&mnt, "truncate -s 0 *; sync *");
+    snapshot(host, "restore s");
+    state.assert_at(&mnt);
+    assert!((47..60).contains(&(used_mib() - empty)), "{} MiB", used_mib() - empty);
+    snapshot(host, "clone v/copy s");
+    assert!((95..110).contains(&(used_mib() - empty)), "{} MiB", used_mib() - empty);
+}
+
+#[test]
 fn random_trees_on_three_groups_are_restored_and_cloned() {
     let lab = crate::stripes::start_volume();
     let host = &lab.hosts[1];

@@ -1,11 +1,11 @@
-//! Gives objects their chunks, content and attributes, in that order.
+//! Gives objects their chunks, content, reserved space and attributes, in that order.
 
 use super::attach::attach;
 use super::cursor::{Base, Fill};
 use super::source::unreadable;
 use super::target::{Target, leave};
 use super::walk::{Names, Run};
-use super::{Res, content};
+use super::{Res, content, space};
 use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SetAttr};
 use brickraft_vocabulary::pointer::far_name;
@@ -37,6 +37,7 @@ pub(super) fn fill(run: &mut Run<'_>, batch: Vec<Fill>) -> Res {
         if offset.is_some() { run.cursor.fills.push(Fill { offset, ..item.0 }) } else { complete.push(item) }
     }
     run.cursor.progress.objects += complete.len() as u64;
+    space::reserve(run.target, &complete)?;
     set_attributes(run.target, &complete)
 }
 

@@ -21,6 +21,7 @@ mod detach;
 mod diff;
 mod fill;
 mod source;
+mod space;
 mod sweep;
 mod target;
 mod walk;
