@@ -3,6 +3,7 @@
 //! [`store`] is the disk, [`replica`] keeps the copies of a group equal while they change, [`heal`] makes them equal again.
 
 mod checksums;
+mod compat;
 pub mod heal;
 mod hints;
 pub mod replica;

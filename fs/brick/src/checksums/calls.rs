@@ -1,16 +1,14 @@
-//! The heal calls that compare and repair blocks. [`HealCall`] cannot get new variants, so they travel as calls that are invalid otherwise.
+//! The heal calls that compare and repair blocks.
 
 use super::verify::Block;
-use crate::heal::{CALL_BYTES_MAX, HealCall, HealReturn};
+use crate::heal::CALL_BYTES_MAX;
 use brickraft_vocabulary::checksum::BLOCK_BYTES;
-use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 /// Most blocks that one call reads.
 pub const WINDOW_BLOCKS: u64 = CALL_BYTES_MAX as u64 / BLOCK_BYTES;
-const FIX_NAME: &[u8] = b"trusted.brickraft.blocks";
 
 /// A call about one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,48 +57,4 @@ pub struct Report {
     /// The next block after the range that holds data, or should.
     pub next: Option<u64>,
     pub data: Bytes,
-}
-
-impl Report {
-    pub fn encode(&self) -> HealReturn {
-        HealReturn::Data { extents: vec![(0, postcard::to_allocvec(self).expect("plain data").into())] }
-    }
-
-    pub fn decode(answer: &HealReturn) -> Option<Self> {
-        let HealReturn::Data { extents } = answer else { return None };
-        postcard::from_bytes(&extents.first()?.1).ok()
-    }
-}
-
-impl BlockCall {
-    pub fn encode(&self, gfid: Gfid) -> HealCall {
-        let sums =
-            |blocks: &Range<u64>, kind| HealCall::Sums { gfid, offset: blocks.start * BLOCK_BYTES + kind, end: blocks.end * BLOCK_BYTES };
-        match self {
-            Self::Check(blocks) => sums(blocks, 1),
-            Self::Fetch(blocks) => sums(blocks, 2),
-            Self::Fix(fix) => {
-                let value = Some(postcard::to_allocvec(fix).expect("plain data").into());
-                HealCall::SetXattr { gfid, name: Bytes::from_static(FIX_NAME), value }
-            }
-        }
-    }
-
-    /// `None` for any other call.
-    pub fn decode(call: &HealCall) -> Option<(Gfid, Self)> {
-        match *call {
-            HealCall::Sums { gfid, offset, end } => {
-                let blocks = offset / BLOCK_BYTES..(end / BLOCK_BYTES).min(offset / BLOCK_BYTES + WINDOW_BLOCKS);
-                match offset % BLOCK_BYTES {
-                    1 => Some((gfid, Self::Check(blocks))),
-                    2 => Some((gfid, Self::Fetch(blocks))),
-                    _ => None,
-                }
-            }
-            HealCall::SetXattr { gfid, ref name, value: Some(ref value) } if name == FIX_NAME => {
-                Some((gfid, Self::Fix(postcard::from_bytes(value).ok()?)))
-            }
-            _ => None,
-        }
-    }
 }

@@ -5,7 +5,8 @@ use super::edit::Edit;
 use super::generations::Mark;
 use super::layout::{INLINE_BLOCKS_MAX, REGION_BLOCKS, blocks_of, blocks_of_region, by_region};
 use super::{BlockState, Checksums, Res, note_suspects, note_wrong_size, sums_of};
-use crate::heal::repair_call::{RepairCall, keeping_attributes};
+use crate::heal::repair_call::keeping_attributes;
+use crate::heal::request::Request;
 use crate::heal::scrub::stored;
 use crate::heal::{self, CALL_BYTES_MAX, CHUNK_BYTES, HealCall, HealResult, HealReturn};
 use crate::replica::Disk;
@@ -25,26 +26,32 @@ pub struct HealExecutor<'a> {
 impl HealExecutor<'_> {
     /// As [`heal::execute`]. A bad block counts as one that the disk cannot read.
     pub fn execute(&mut self, call: &HealCall) -> HealResult {
-        let plain = |store: &mut dyn Disk| heal::execute(store, call);
+        let (request, plain) = (Request::decode(call), |store: &mut dyn Disk| heal::execute(store, call));
         if let Some(seals) = self.store.seals().filter(|_| !call.is_query()) {
-            *seals.stamp() = if BlockCall::decode(call).is_some() { Stamp::Keep } else { Stamp::Unknown };
+            *seals.stamp() = if matches!(request, Request::Blocks(..)) { Stamp::Keep } else { Stamp::Unknown };
         }
-        if !self.checksums.is_on || RepairCall::decode(call).is_some() {
-            return plain(self.store);
+        match request {
+            _ if !self.checksums.is_on => plain(self.store),
+            Request::Basic(call) => self.execute_basic(call),
+            Request::Blocks(gfid, BlockCall::Check(blocks)) => self.check(gfid, blocks, false),
+            Request::Blocks(gfid, BlockCall::Fetch(blocks)) => self.check(gfid, blocks, true),
+            Request::Blocks(gfid, BlockCall::Fix(fix)) => self.fix(gfid, fix).map(|()| HealReturn::Done),
+            Request::Repair(_) | Request::StoreCursor(_) => plain(self.store),
         }
-        match (BlockCall::decode(call), call) {
-            (Some((gfid, BlockCall::Check(blocks))), _) => self.check(gfid, blocks, false),
-            (Some((gfid, BlockCall::Fetch(blocks))), _) => self.check(gfid, blocks, true),
-            (Some((gfid, BlockCall::Fix(fix))), _) => self.fix(gfid, fix).map(|()| HealReturn::Done),
-            (_, HealCall::Batch(calls)) => heal::batch(calls, |call| self.execute(call)),
-            (_, &HealCall::Sums { gfid, offset, end }) => self.chunk_sums(gfid, (offset, end)),
-            (_, &HealCall::Read { gfid, offset, len }) if len as usize <= CALL_BYTES_MAX => self.extents(gfid, offset, len.into()),
-            (_, &HealCall::Allocated { gfid, offset, end }) => self.allocated(gfid, offset, end),
-            (_, &HealCall::Truncate { gfid, size }) => self.checksums.change(self.store, gfid, Edit::Resize(size), true, plain),
-            (_, HealCall::Write { gfid, hole, extents }) => self.write(*gfid, *hole, extents).map(|()| HealReturn::Done),
-            (_, HealCall::SetXattr { gfid, .. }) => self.checksums.set_xattr(self.store, *gfid, plain),
+    }
+
+    fn execute_basic(&mut self, call: &HealCall) -> HealResult {
+        let plain = |store: &mut dyn Disk| heal::execute(store, call);
+        match *call {
+            HealCall::Batch(ref calls) => heal::batch(calls, |call| self.execute(call)),
+            HealCall::Sums { gfid, offset, end } => self.chunk_sums(gfid, (offset, end)),
+            HealCall::Read { gfid, offset, len } if len as usize <= CALL_BYTES_MAX => self.extents(gfid, offset, len.into()),
+            HealCall::Allocated { gfid, offset, end } => self.allocated(gfid, offset, end),
+            HealCall::Truncate { gfid, size } => self.checksums.change(self.store, gfid, Edit::Resize(size), true, plain),
+            HealCall::Write { gfid, hole, ref extents } => self.write(gfid, hole, extents).map(|()| HealReturn::Done),
+            HealCall::SetXattr { gfid, .. } => self.checksums.set_xattr(self.store, gfid, plain),
             // Only directories are still signed.
-            (_, HealCall::Sign { gfid, .. }) if self.store.heal_stat(*gfid)?.0.kind == FileKind::File => Ok(HealReturn::Done),
+            HealCall::Sign { gfid, .. } if self.store.heal_stat(gfid)?.0.kind == FileKind::File => Ok(HealReturn::Done),
             _ => plain(self.store),
         }
     }

@@ -4,6 +4,7 @@ use super::calls::{BlockCall, Fix, Patch};
 use super::layout::{REGION_BLOCKS, blocks_of_region};
 use super::*;
 use crate::heal::blocks::{Reconciled, Reconciler};
+use crate::heal::request::Request;
 use crate::heal::{Direction, HealCall, HealPlan, HealResult, HealStore, Healer, Side, Step, Work};
 use crate::store::{BrickMeta, DirStore, SimStore};
 use brickraft_vocabulary::checksum::{NO_SUM, SUM_OF_ZEROS, matches};
@@ -81,7 +82,7 @@ impl<S: Disk> Brick<S> {
         let finish = (0..4).map(|region| Fix::Finish { blocks: blocks_of_region(region), is_lost: false, has_conflict: false });
         for fix in [Fix::Patch(patches.collect())].into_iter().chain(finish) {
             HealExecutor { checksums: &mut self.checksums, store: &mut self.store }
-                .execute(&BlockCall::Fix(fix).encode(self.gfid))
+                .execute(&Request::Blocks(self.gfid, BlockCall::Fix(fix)).encode())
                 .unwrap();
         }
         assert_eq!(self.differences(), []);

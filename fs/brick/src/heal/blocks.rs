@@ -4,6 +4,7 @@ use super::calls::{CHUNK_BYTES, HealCall, ObjectInfo};
 use super::cx::Cx;
 use super::judge::{Candidate, Integrity, Permit, Standing, Verdict, judge};
 use super::proof::{hold_briefly, hold_range};
+use super::request::Request;
 use super::task::{Task, Work};
 use super::wire::{PROTOCOL, Side, Wire};
 use crate::checksums::calls::{BlockCall, Fix, Patch, Report, WINDOW_BLOCKS};
@@ -79,7 +80,7 @@ impl Copies {
     }
 
     async fn report(&self, index: usize, call: BlockCall) -> Result<Report, Errno> {
-        Report::decode(&self.wire.call(self.sides[index], call.encode(self.gfid)).await?).ok_or(PROTOCOL)
+        Report::decode(&self.wire.call(self.sides[index], Request::Blocks(self.gfid, call).encode()).await?).ok_or(PROTOCOL)
     }
 
     async fn check(&self, blocks: &Range<u64>) -> Result<[Report; 2], Errno> {
@@ -89,7 +90,7 @@ impl Copies {
     }
 
     async fn fix(&self, index: usize, fix: Fix) -> Result<(), Errno> {
-        self.wire.call(self.sides[index], BlockCall::Fix(fix).encode(self.gfid)).await.map(drop)
+        self.wire.call(self.sides[index], Request::Blocks(self.gfid, BlockCall::Fix(fix)).encode()).await.map(drop)
     }
 
     /// Gives blocks of the copy `to` the content and the checksum of their winners.

@@ -7,6 +7,7 @@ use super::calls::{CALL_BYTES_MAX, CHUNK_BYTES, HealCall, HealReturn, ObjectInfo
 use super::cx::Cx;
 use super::judge::{Candidate, Integrity, Permit, Standing, judge};
 use super::repair_call::RepairCall;
+use super::request::Request;
 use super::wire::{self, Side};
 use brickraft_copy::content::{ContentSum, UNREADABLE};
 use brickraft_copy::ranges;
@@ -106,7 +107,8 @@ impl<'a> Comparison<'a> {
                 // A write of part of a bad block would have to read it first.
                 let needs_hole = !bad.is_readable || extents.first().is_none_or(|(_, data)| (data.len() as u64) < len);
                 let write = HealCall::Write { gfid, hole: needs_hole.then(|| (offset, len.next_multiple_of(CHUNK_BYTES))), extents };
-                if cx.wire.call(bad.side, RepairCall { gfid, signature, writes: &[write] }.encode()).await? != HealReturn::Done {
+                let repair = Request::Repair(RepairCall { gfid, signature, writes: &[write] }).encode();
+                if cx.wire.call(bad.side, repair).await? != HealReturn::Done {
                     return Err(Errno::ENOSYS);
                 }
             }

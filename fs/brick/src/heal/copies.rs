@@ -7,6 +7,7 @@ use super::judge::{Candidate, Integrity, Standing, Verdict};
 use super::leg::Span;
 use super::loss::{hold_if_nameless, unpublish_marker};
 use super::proof::mark_unreadable;
+use super::request::Request;
 use super::rewrite;
 use super::seals::{self, inspect, inspect_fully};
 use super::task::{Task, Work};
@@ -133,7 +134,7 @@ impl Observation {
     }
 
     async fn read_data(&mut self, cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
-        let report = cx.ask(BlockCall::Check(0..0).encode(gfid)).await.ok().and_then(|answer| Report::decode(&answer));
+        let report = cx.ask(Request::Blocks(gfid, BlockCall::Check(0..0)).encode()).await.ok().and_then(|answer| Report::decode(&answer));
         self.has_errors = report.is_some_and(|report| report.wrong_size.is_some());
         let (size, mut sum, mut next) = (self.info.as_ref().map_or(0, |info| info.attr.size), ContentSum::default(), Some(0));
         self.has_other_size = seals::recorded_size(cx, cx.source, gfid).await?.is_some_and(|recorded| recorded != size);

@@ -4,7 +4,7 @@ use super::calls::{
     BATCH_CALLS_MAX, CALL_BYTES_MAX, CHUNK_BYTES, ENTRIES_MAX, ExactAttr, HealCall, HealResult, HealReturn, OBJECTS_MAX, ObjectInfo, Place,
     SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
 };
-use super::repair_call::RepairCall;
+use super::request::Request;
 use super::scrub::{chunk_sum, signature, stored};
 use super::store::{HealStore, Reader};
 use brickraft_copy::content::UNREADABLE;
@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::Xxh3;
 /// # Errors
 /// As [`HealCall`] says for each; `EINVAL` for a call that breaks a bound (it came from another machine).
 pub fn execute<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealResult {
-    if let Some(repair) = RepairCall::decode(call) {
+    if let Request::Repair(repair) = Request::decode(call) {
         return repair.execute(store).map(|()| HealReturn::Done);
     }
     match call {

@@ -6,6 +6,7 @@ use super::calls::HealCall;
 use super::cx::Cx;
 use super::healer::HealPlan;
 use super::loss::Restored;
+use super::request::Request;
 use super::wire::{self, Side};
 use super::work::Lister;
 use brickraft_engine::types::Time;
@@ -17,8 +18,6 @@ use std::sync::{Arc, OnceLock};
 /// A leg ends at this weight: one for each object, and one for each MiB. Tests have many short legs.
 const WEIGHT_MAX: u64 = if cfg!(test) { 8 } else { LEG_OBJECTS };
 const BLOCKS_PER_MIB: u64 = 2048;
-/// The private attribute name that carries [`Leg::record`] to the other brick.
-const RECORD_NAME: &[u8] = b"trusted.brickraft.walk";
 
 /// A range of gfids. The default has all.
 #[derive(Clone, Copy, Default)]
@@ -72,14 +71,6 @@ impl Leg {
         Self { weight_max: u64::MAX, restored: self.restored.clone(), ..Self::new(self.start, self.began) }
     }
 
-    /// The [`Leg::record`] that a call carries.
-    pub fn record_in(call: &HealCall) -> Option<&[u8]> {
-        match call {
-            HealCall::SetXattr { name, value, .. } if name == RECORD_NAME => value.as_deref(),
-            _ => None,
-        }
-    }
-
     /// The start of the next leg, once this one has finished.
     pub fn end(&self, now: Time) -> Walker {
         let mut end = self.end.get().copied().unwrap_or(self.start);
@@ -103,10 +94,9 @@ impl Leg {
 
     /// Sends the record, and makes this leg the plan of `cx`.
     pub(super) async fn enter(&self, cx: &mut Cx) -> Result<(), Errno> {
-        if self.record.is_some() {
-            let call = HealCall::SetXattr { gfid: Gfid::ROOT, name: Bytes::from_static(RECORD_NAME), value: self.record.clone() };
+        if let Some(record) = &self.record {
             // Without the record, the pass resumes at an earlier leg.
-            let _ = cx.wire.call(Side::Remote, call).await;
+            let _ = cx.wire.call(Side::Remote, Request::StoreCursor(record).encode()).await;
         }
         if self.start.is_done() {
             return Ok(());

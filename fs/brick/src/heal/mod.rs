@@ -74,6 +74,7 @@ mod leg;
 mod loss;
 mod proof;
 pub(crate) mod repair_call;
+pub(crate) mod request;
 mod rewrite;
 pub mod scrub;
 pub(crate) mod seals;

@@ -4,6 +4,7 @@ use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, STRANGER};
 use super::cx::{Cx, lock};
 use super::judge::{Candidate, Integrity, Permit, Standing, judge};
 use super::loss::review_restored;
+use super::request::Request;
 use super::rewrite;
 use super::seals::{self, inspect, inspect_fully, integrity};
 use super::wire::Side;
@@ -175,10 +176,12 @@ pub(super) async fn excuse_unreadable(cx: &Cx) {
     let is_readable = async |side, gfid| match cx.stat(side, gfid).await {
         Ok(Some(object)) if object.attr.kind == FileKind::Dir => seals::sum_of_names(cx, side, gfid).await.is_ok(),
         // Its checksums may be in a file of their own.
-        Ok(Some(object)) if object.attr.kind == FileKind::File => match cx.wire.call(side, BlockCall::Check(0..1).encode(gfid)).await {
-            Ok(answer) => Report::decode(&answer).is_none_or(|report| report.blocks.iter().all(|block| block.stored != INVALID_SUM)),
-            Err(error) => error != Errno::EIO,
-        },
+        Ok(Some(object)) if object.attr.kind == FileKind::File => {
+            match cx.wire.call(side, Request::Blocks(gfid, BlockCall::Check(0..1)).encode()).await {
+                Ok(answer) => Report::decode(&answer).is_none_or(|report| report.blocks.iter().all(|block| block.stored != INVALID_SUM)),
+                Err(error) => error != Errno::EIO,
+            }
+        }
         found => found.is_ok(),
     };
     let failed: Vec<_> = lock(cx.refused()).iter().filter(|(_, error)| **error == Errno::EIO).map(|(gfid, _)| *gfid).collect();

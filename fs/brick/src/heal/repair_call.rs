@@ -1,42 +1,26 @@
 //! The heal call that repairs a file that does not match its signature.
 //!
 //! It runs while clients may write, so it fails with `ESTALE` if the file has lost that signature. It keeps the signature, so a repair that
-//! is interrupted leaves the evidence in place. It travels as a `Batch` that begins with a `SetXattr` of a private name, which earlier
-//! releases refuse with `EPERM`.
+//! is interrupted leaves the evidence in place. Releases that do not know it answer `EPERM`.
 
 use super::calls::{ExactAttr, HealCall, Signature};
 use super::execute::write_extents;
-use super::scrub::{signature, stored};
+use super::scrub::stored;
 use super::store::HealStore;
 use brickraft_vocabulary::fop::{Errno, Gfid};
-use bytes::Bytes;
 
 /// The kernel removes this attribute when a file is written to.
 const XATTR_CAPABILITY: &[u8] = b"security.capability";
-const NAME: &[u8] = b"trusted.brickraft.rewrite";
 
 /// See the module's text.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RepairCall<'a> {
     pub gfid: Gfid,
     pub signature: Signature,
     pub writes: &'a [HealCall],
 }
 
-impl<'a> RepairCall<'a> {
-    pub fn encode(&self) -> HealCall {
-        let value = Some(Bytes::copy_from_slice(&signature::encode(&self.signature)));
-        let header = HealCall::SetXattr { gfid: self.gfid, name: Bytes::from_static(NAME), value };
-        HealCall::Batch([&[header], self.writes].concat())
-    }
-
-    /// `None` for any other call.
-    pub fn decode(call: &'a HealCall) -> Option<Self> {
-        let HealCall::Batch(calls) = call else { return None };
-        let [HealCall::SetXattr { gfid, name, value: Some(value) }, writes @ ..] = &calls[..] else { return None };
-        Some(Self { gfid: *gfid, signature: signature::decode(value).filter(|_| name == NAME)?, writes })
-    }
-
+impl RepairCall<'_> {
     pub fn execute<S: HealStore + ?Sized>(&self, store: &mut S) -> Result<(), Errno> {
         stored::load(store, self.gfid)?.filter(|found| found.has_content_of(&self.signature)).ok_or(Errno::ESTALE)?;
         self.writes.iter().try_for_each(|call| match call {

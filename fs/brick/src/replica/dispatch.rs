@@ -1,7 +1,8 @@
 //! Routes events to the present role, and changes the role with the epoch.
 
 use super::guards::{Event, projects::accounts::Accounts, stripes::check_in_head};
-use super::protocol::limits::{CARRIER_EPOCH, MemberLimits};
+use super::message::Message;
+use super::protocol::limits::MemberLimits;
 use super::protocol::membership::{Proposer, enter_epoch, epoch_of, wanted_by_restarted, wanted_by_secondary};
 use super::protocol::secondary::{Secondary, record_reply};
 use super::protocol::tasks::{DataTask, Waiter};
@@ -19,7 +20,7 @@ use crate::checksums::{
     calls::{BlockCall, Fix},
     layout::blocks_of,
 };
-use crate::heal::{HealCall, HealResult};
+use crate::heal::{HealCall, HealResult, request::Request};
 use crate::store::{Access, DataDone, DataOp};
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
@@ -49,7 +50,7 @@ pub struct LocalCopy {
 impl LocalCopy {
     /// Executes a call of the primary's heal on another brick.
     pub fn serve_heal_call(&mut self, cx: &mut Cx, role: &RoleState, call: &HealCall) -> HealResult {
-        if let Some((gfid, block_call)) = BlockCall::decode(call) {
+        if let Request::Blocks(gfid, block_call) = Request::decode(call) {
             // A wrong size may have been counted. Other repairs of blocks restore what was counted.
             self.accounts.recount(matches!(block_call, BlockCall::Fix(Fix::Resize(_))).then(|| gfid.bucket()));
             return self.integrity.execute_heal_call(cx, call);
@@ -144,10 +145,12 @@ impl Dispatcher {
                 RoleState::Secondary(_) => {}
                 RoleState::Outsider(_) => drop(cx.sessions.gone(session)),
             },
-            ReplicaEvent::Peer { from, msg: PeerMsg::NeedConfig { epoch: CARRIER_EPOCH }, payload } => {
-                self.limits.on_announcement(cx, from, &payload)
-            }
-            ReplicaEvent::Peer { from, msg, payload } => self.on_message(cx, from, msg, payload),
+            ReplicaEvent::Peer { from, msg, payload } => match Message::decode(msg, payload) {
+                Some(Message::Announcement(announcement)) => self.limits.on_announcement(cx, from, announcement),
+                Some(Message::Replication(msg, payload)) => self.on_message(cx, from, |cx| orphans::receive(cx, from, msg, payload)),
+                Some(Message::Orphans(paging)) => self.on_message(cx, from, |cx| orphans::on_paging(cx, from, paging)),
+                None => {}
+            },
             ReplicaEvent::PeerUp(brick) => {
                 cx.peers.entry(brick).or_default().on_heard(cx.now);
                 self.limits.announce(cx, brick, true);
@@ -308,13 +311,14 @@ impl Dispatcher {
         }
     }
 
-    fn on_message(&mut self, cx: &mut Cx, from: BrickId, msg: PeerMsg, payload: Bytes) {
+    /// `assemble` returns the message once it is complete.
+    fn on_message(&mut self, cx: &mut Cx, from: BrickId, assemble: impl FnOnce(&mut Cx) -> Option<(PeerMsg, Bytes)>) {
         if from == cx.brick || (cx.group.epoch != 0 && !cx.group.members.contains(&from)) {
             return;
         }
         cx.peers.entry(from).or_default().on_heard(cx.now);
         self.as_primary(|p| p.pipeline.health.on_heard(from));
-        let Some((msg, payload)) = orphans::receive(cx, from, msg, payload) else { return };
+        let Some((msg, payload)) = assemble(cx) else { return };
         if epoch_of(&msg).is_some_and(|epoch| !reconcile_epochs(cx, from, epoch)) {
             return;
         }

@@ -91,6 +91,7 @@ pub mod controller;
 mod context;
 mod dispatch;
 mod guards;
+pub(crate) mod message;
 mod paths;
 mod protocol;
 mod recovery;

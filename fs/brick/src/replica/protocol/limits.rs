@@ -4,25 +4,12 @@
 
 use super::transport::FORWARDING;
 use crate::replica::guards::stripes::STRIPING;
+use crate::replica::message::{Announcement, Message};
 use crate::replica::recovery::orphans::ORPHAN_PAGES;
-use crate::replica::{BrickId, Cx, Disk, PeerMsg};
+use crate::replica::{BrickId, Cx, Disk};
 use crate::store::Limits;
 use brickraft_engine::types::Time;
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Limits travel as the payload of a `NeedConfig` with this epoch. Earlier releases ignore that message, whereas a new variant
-/// would make them close the connection.
-pub const CARRIER_EPOCH: u64 = u64::MAX;
-
-/// The features of the brick follow it.
-#[derive(Serialize, Deserialize)]
-struct Announcement {
-    wants_answer: bool,
-    /// `None`: they could not be measured.
-    limits: Option<Limits>,
-}
 
 /// What a brick knows of the members' limits, its own included.
 pub struct MemberLimits {
@@ -45,9 +32,8 @@ impl MemberLimits {
     }
 
     pub fn announce(&self, cx: &mut Cx, to: BrickId, wants_answer: bool) {
-        let announcement = Announcement { wants_answer, limits: self.known.get(&cx.brick).copied() };
-        let payload = postcard::to_allocvec(&(announcement, FORWARDING | STRIPING | ORPHAN_PAGES)).unwrap_or_default();
-        cx.send_with(to, PeerMsg::NeedConfig { epoch: CARRIER_EPOCH }, payload.into());
+        let (limits, features) = (self.known.get(&cx.brick).copied(), FORWARDING | STRIPING | ORPHAN_PAGES);
+        Message::Announcement(Announcement { wants_answer, limits, features }).send(cx, to);
     }
 
     /// The next process of that brick may be of another release.
@@ -65,13 +51,11 @@ impl MemberLimits {
         cx.other_members().into_iter().filter(|brick| !self.informed.contains(brick)).for_each(|brick| self.announce(cx, brick, true));
     }
 
-    pub fn on_announcement(&mut self, cx: &mut Cx, from: BrickId, payload: &Bytes) {
-        // A later release may append fields.
-        let Ok((Announcement { wants_answer, limits }, rest)) = postcard::take_from_bytes(payload) else { return };
+    pub fn on_announcement(&mut self, cx: &mut Cx, from: BrickId, Announcement { wants_answer, limits, features }: Announcement) {
         if from == cx.brick || !cx.group.members.contains(&from) {
             return;
         }
-        cx.peers.entry(from).or_default().features = postcard::take_from_bytes(rest).map_or(0, |(features, _)| features);
+        cx.peers.entry(from).or_default().features = features;
         if wants_answer {
             self.announce(cx, from, false);
         } else {

@@ -5,8 +5,7 @@ use super::order::Mode::Exclusive;
 use super::order::Ticket;
 use super::tasks::{DataTask, Task, Waiter};
 use super::transport::{answer_ping, send_along};
-use crate::checksums::calls::BlockCall;
-use crate::heal::repair_call::RepairCall;
+use crate::heal::request::Request;
 use crate::heal::{ChangeSet, HealCall};
 use crate::replica::recovery::recent::{Ranges, Recent};
 use crate::replica::recovery::{checkpoint::commit_checkpoint, lineage::Lineage, outsider::drop_other_orphans};
@@ -177,9 +176,9 @@ impl Secondary {
     ///
     /// A takeover undoes an unlink by creating the file again. If it is interrupted, the next one must compare all of that file.
     pub fn forget_undone(&mut self, cx: &mut Cx, call: &HealCall) {
+        let Request::Basic(call) = Request::decode(call) else { return };
         match call {
-            _ if BlockCall::decode(call).is_some() => {}
-            HealCall::Batch(calls) if RepairCall::decode(call).is_none() => calls.iter().for_each(|call| self.forget_undone(cx, call)),
+            HealCall::Batch(calls) => calls.iter().for_each(|call| self.forget_undone(cx, call)),
             HealCall::Make { gfid, .. } if self.next.is_none() => {
                 // No operation has this number.
                 self.recent.entry(0).or_insert_with(|| Recent::whole(Vec::new())).touches.push(*gfid)

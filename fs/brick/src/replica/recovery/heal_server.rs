@@ -1,7 +1,8 @@
 //! The far end of a heal: executes each call once, and answers a repeated one from memory.
 
 use super::heal_session::answer_seal_call;
-use crate::heal::{HealCall, HealResult, HealReturn, Leg, Pass, SPREAD_MAX};
+use crate::heal::request::Request;
+use crate::heal::{HealCall, HealResult, HealReturn, Pass, SPREAD_MAX};
 use crate::replica::dispatch::RoleState;
 use crate::replica::protocol::tasks::{DataTask, Waiter};
 use crate::replica::{Cx, HealTag, LocalCopy, PeerMsg};
@@ -95,14 +96,14 @@ impl HealServer {
 }
 
 fn execute(cx: &mut Cx, local: &mut LocalCopy, role: &mut RoleState, call: &HealCall) -> HealResult {
-    match (Leg::record_in(call), role) {
-        (Some(record), RoleState::Outsider(_)) => {
+    match (Request::decode(call), role) {
+        (Request::StoreCursor(record), RoleState::Outsider(_)) => {
             if cx.journal.begin_heal_checkpoint(record) {
                 cx.submit(DataTask::LocalCheckpoint, DataOp::SyncAll);
             }
         }
-        (Some(record), _) => cx.store.heal_set_cursor(Pass::Scrub, record),
-        (None, role) => {
+        (Request::StoreCursor(record), _) => cx.store.heal_set_cursor(Pass::Scrub, record),
+        (Request::Basic(_) | Request::Blocks(..) | Request::Repair(_), role) => {
             if let RoleState::Secondary(secondary) = role {
                 secondary.forget_undone(cx, call);
             }

@@ -1,6 +1,6 @@
 //! Runs a heal or a comparison between the primary and one other brick, and retransmits its calls.
 
-use crate::checksums::calls::{BlockCall, Fix};
+use crate::heal::request::Request;
 use crate::heal::{HealCall, SPREAD_MAX, Side, Step, Work, seals};
 use crate::replica::protocol::tasks::Waiter;
 use crate::replica::{BrickId, Cx, HealTag, LocalCopy, PeerMsg};
@@ -11,27 +11,6 @@ use brickraft_vocabulary::fop::{Errno, Gfid};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
-
-/// Whether a call changes anything that a mount could see.
-fn changes_content(call: &HealCall) -> bool {
-    if let Some((_, call)) = BlockCall::decode(call) {
-        return matches!(call, BlockCall::Fix(Fix::Resize(_)));
-    }
-    match call {
-        HealCall::Batch(calls) => calls.iter().any(changes_content),
-        _ => !call.is_query() && !matches!(call, HealCall::Sign { .. }),
-    }
-}
-
-/// The file whose data or size a call changes.
-fn rewritten_file(call: &HealCall) -> Option<Gfid> {
-    match (call, BlockCall::decode(call)) {
-        (_, Some((gfid, call))) => matches!(call, BlockCall::Fix(_)).then_some(gfid),
-        (HealCall::Batch(calls), _) => calls.iter().find_map(rewritten_file),
-        (HealCall::Write { gfid, .. } | HealCall::Truncate { gfid, .. }, _) => Some(*gfid),
-        _ => None,
-    }
-}
 
 /// Executes a message that is a [`SealCall`], and returns its encoded result.
 pub fn answer_seal_call(cx: &mut Cx, message: &[u8]) -> Option<Bytes> {
@@ -147,8 +126,9 @@ impl<W: Work + ?Sized> HealSession<W> {
                 self.deferred.insert(token, (id, call.clone()));
                 return None;
             }
-            heals.changed_disk |= changes_content(call);
-            heals.rewritten.extend(rewritten_file(call).filter(|_| self.attempt != 0 && cx.group.in_sync.len() > 1));
+            let request = Request::decode(call);
+            heals.changed_disk |= request.changes_content();
+            heals.rewritten.extend(request.rewritten_file().filter(|_| self.attempt != 0 && cx.group.in_sync.len() > 1));
             Some(local.integrity.execute_heal_call(cx, call))
         });
         let mut has_more = false;

@@ -3,34 +3,20 @@
 //! The message then has the root, which is never an orphan, and the list's hash. Its receiver holds it back, fetches the list page by
 //! page, and handles the message as if it had arrived whole. The primary repeats both messages, which also replaces lost pages.
 
+use crate::replica::message::{Message, Paging};
 use crate::replica::{BrickId, Cx, PeerMsg};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 /// The feature bit of a brick that fetches pages.
 pub const ORPHAN_PAGES: u64 = 4;
-/// A [`Paging`] travels as the payload of a `NeedConfig` with this epoch.
-pub const PAGING_EPOCH: u64 = u64::MAX - 1;
 /// Orphans in one message.
 pub const PAGE_MAX: usize = 4096;
 
-#[derive(Serialize, Deserialize)]
-enum Paging {
-    Request { hash: Gfid, at: usize },
-    Page { hash: Gfid, at: usize, gfids: Vec<Gfid>, is_last: bool },
-}
-
-impl Paging {
-    fn send(&self, cx: &mut Cx, to: BrickId) {
-        cx.send_with(to, PeerMsg::NeedConfig { epoch: PAGING_EPOCH }, postcard::to_allocvec(self).unwrap_or_default().into());
-    }
-}
-
 /// A message with its payload.
-type Message = (PeerMsg, Bytes);
+type Whole = (PeerMsg, Bytes);
 
 struct List {
     hash: Gfid,
@@ -45,7 +31,7 @@ pub struct OrphanLists {
     /// With the epoch and the last operation at which it was read.
     offered: Option<(List, (u64, u64))>,
     /// The pages so far, and the message that waits for the rest.
-    fetched: Option<(List, Message)>,
+    fetched: Option<(List, Whole)>,
 }
 
 /// The `orphans` of a message to `to`. `seq` is the last operation, and none is in flight.
@@ -66,19 +52,17 @@ pub fn offer(cx: &mut Cx, to: BrickId, seq: u64) -> Vec<Gfid> {
     vec![Gfid::ROOT, hash]
 }
 
-/// Takes any message of a peer, and returns the one to handle now.
-pub fn receive(cx: &mut Cx, from: BrickId, mut msg: PeerMsg, payload: Bytes) -> Option<Message> {
-    if matches!(msg, PeerMsg::NeedConfig { epoch: PAGING_EPOCH }) {
-        return on_paging(cx, from, postcard::from_bytes(&payload).ok()?);
-    }
+/// Returns the message unless its list must be fetched first.
+pub fn receive(cx: &mut Cx, from: BrickId, mut msg: PeerMsg, payload: Bytes) -> Option<Whole> {
     let Some(&[Gfid::ROOT, hash]) = orphans_of(&mut msg).map(|orphans| &orphans[..]) else { return Some((msg, payload)) };
     let gfids = cx.orphan_lists.fetched.take().filter(|(list, _)| list.hash == hash).map(|(list, _)| list.gfids).unwrap_or_default();
-    Paging::Request { hash, at: gfids.len() }.send(cx, from);
+    Message::Orphans(Paging::Request { hash, at: gfids.len() }).send(cx, from);
     cx.orphan_lists.fetched = Some((List { hash, gfids, used: cx.now }, (msg, payload)));
     None
 }
 
-fn on_paging(cx: &mut Cx, from: BrickId, paging: Paging) -> Option<Message> {
+/// Returns the message that has waited for this page, if it is the last.
+pub fn on_paging(cx: &mut Cx, from: BrickId, paging: Paging) -> Option<Whole> {
     let answer = match paging {
         Paging::Request { hash, at } => {
             let rest = cx.orphan_lists.offered.as_ref().filter(|(list, _)| list.hash == hash)?.0.gfids.get(at..)?;
@@ -95,7 +79,7 @@ fn on_paging(cx: &mut Cx, from: BrickId, paging: Paging) -> Option<Message> {
             Paging::Request { hash, at: list.gfids.len() }
         }
     };
-    answer.send(cx, from);
+    Message::Orphans(answer).send(cx, from);
     None
 }
 

@@ -6,6 +6,7 @@ use super::seeds::each_seed;
 use super::world::{World, ms, timing};
 use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::HealStore;
+use crate::heal::request::Request;
 use crate::replica::guards::projects::accounts::Accounts;
 use crate::replica::protocol::sessions::Known;
 use crate::replica::{AdminRequest, BrickId, ClientRequest, CountStep, ProjectControl, ReplicaCore, ReplicaEvent};
@@ -152,7 +153,7 @@ fn of_the_block_calls_only_a_resize_causes_a_count() {
     let brick = w.config.primary % 3 + 1;
     for (call, counts) in [(BlockCall::Fix(Fix::Patch(Vec::new())), false), (BlockCall::Fix(Fix::Resize(0)), true)] {
         let ReplicaCore { cx, parts } = core(&mut w, brick);
-        let _ = parts.local.serve_heal_call(cx, &parts.role, &call.encode(file(2, 1)));
+        let _ = parts.local.serve_heal_call(cx, &parts.role, &Request::Blocks(file(2, 1), call).encode());
         assert_eq!(count(&mut w, 99) > 0, counts);
     }
 }

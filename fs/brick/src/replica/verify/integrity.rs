@@ -4,6 +4,7 @@ use super::undecided::{NAMED_MAX, PATHS_VALID_FOR, report_unnamed};
 use crate::checksums::HealExecutor;
 use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::repair_call::RepairCall;
+use crate::heal::request::Request;
 use crate::heal::scrub::{Job, Next, Pace, Patrol};
 use crate::heal::{HealCall, HealPlan, HealResult, HealReturn, Pass};
 use crate::replica::paths::{note_about, paths};
@@ -128,15 +129,16 @@ impl Integrity {
         if cx.wiped {
             return Err(Errno::EBUSY);
         }
-        match BlockCall::decode(call) {
-            None => cx.journal.note_heal_call(&mut cx.store, call),
-            Some((gfid, BlockCall::Fix(Fix::Resize(_)))) => cx.journal.note(|set| set.note_object(gfid)),
-            Some((gfid, BlockCall::Fix(Fix::Patch(patches)))) => {
+        let request = Request::decode(call);
+        match request {
+            Request::Basic(_) | Request::Repair(_) | Request::StoreCursor(_) => cx.journal.note_heal_call(&mut cx.store, call),
+            Request::Blocks(gfid, BlockCall::Fix(Fix::Resize(_))) => cx.journal.note(|set| set.note_object(gfid)),
+            Request::Blocks(gfid, BlockCall::Fix(Fix::Patch(ref patches))) => {
                 for patch in patches.iter().filter(|patch| patch.data.is_some()) {
                     cx.journal.note(|set| set.note_data(gfid, patch.block.saturating_mul(BLOCK_BYTES), BLOCK_BYTES));
                 }
             }
-            Some(_) => {}
+            Request::Blocks(..) => {}
         }
         cx.journal.log_noted(&mut cx.store);
         let result = HealExecutor { checksums: &mut cx.checksums, store: &mut cx.store }.execute(call);
@@ -150,9 +152,10 @@ impl Integrity {
             // It may have been an orphan, which its next unlink must not keep.
             cx.store.keep_orphan(*gfid, false)?;
         }
-        let repaired =
-            if let HealCall::Sign { gfid, .. } = call { Some(*gfid) } else { RepairCall::decode(call).map(|repair| repair.gfid) };
-        if let Some(gfid) = repaired.filter(|gfid| result.is_ok() && self.patrol.remove_rotten(&mut cx.store, *gfid)) {
+        if let Request::Basic(&HealCall::Sign { gfid, .. }) | Request::Repair(RepairCall { gfid, .. }) = request
+            && result.is_ok()
+            && self.patrol.remove_rotten(&mut cx.store, gfid)
+        {
             note_about(cx, gfid, "was repaired");
         }
         result
