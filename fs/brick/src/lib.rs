@@ -6,6 +6,8 @@ mod checksums;
 mod compat;
 pub mod heal;
 mod hints;
+#[doc(hidden)]
+pub mod internal;
 pub mod replica;
 pub mod store;
 mod touches;

@@ -1,20 +1,17 @@
 //! One object copied as it is: kind, data, reserved space, owner, mode, extended attributes, times.
 
+use brickraft_brick::internal::sparse;
 use brickraft_brick::replica::is_hidden_xattr;
 use brickraft_brick::store::{PRIVATE_XATTR_PREFIX, extents};
 use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::FALLOC_KEEP_SIZE;
-use rustix::fs::{self, AtFlags, CWD, Mode, SeekFrom, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{self, AtFlags, CWD, Mode, Timespec, Timestamps, XattrFlags};
 use std::ffi::CStr;
 use std::fs::{File, Metadata};
 use std::io;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-/// Bytes between two signs of life.
-const STEP_BYTES: u64 = 16 << 20;
-/// Bytes of one read, where the kernel does not copy by itself.
-const READ_BYTES: usize = 1 << 20;
 /// Extended attributes: the longest list of names, and the longest value.
 const XATTR_BYTES_MAX: usize = 65_536;
 const XATTR_CAPABILITY: &str = "security.capability";
@@ -63,38 +60,9 @@ fn data(from: &File, to: &File, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
         copied(to.metadata()?.len());
         return Ok(());
     }
-    let (mut at, mut end) = (0, 0);
-    loop {
-        if at == end {
-            at = match fs::seek(from, SeekFrom::Data(at)) {
-                Err(rustix::io::Errno::NXIO) => break,
-                found => found?,
-            };
-            end = fs::seek(from, SeekFrom::Hole(at))?;
-        }
-        let n = stretch(from, to, at, (end - at).min(STEP_BYTES))?;
-        if n == 0 {
-            break; // it was truncated meanwhile
-        }
-        at += n;
-        copied(n);
-    }
+    sparse::copy(from, 0..u64::MAX, to, 0, copied)?;
     // The end may be a hole.
-    to.set_len(from.metadata()?.len().max(at))
-}
-
-fn stretch(from: &File, to: &File, at: u64, len: u64) -> io::Result<u64> {
-    use rustix::io::Errno;
-    let (mut off_in, mut off_out) = (at, at);
-    match fs::copy_file_range(from, Some(&mut off_in), to, Some(&mut off_out), usize::try_from(len).unwrap_or(READ_BYTES)) {
-        // Not between these file systems, or the end: reading tells.
-        Ok(0) | Err(Errno::XDEV | Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM) => {}
-        other => return Ok(other? as u64),
-    }
-    let mut buf = vec![0; READ_BYTES.min(usize::try_from(len).unwrap_or(READ_BYTES))];
-    let n = from.read_at(&mut buf, at)?;
-    to.write_all_at(&buf[..n], at)?;
-    Ok(n as u64)
+    to.set_len(from.metadata()?.len().max(to.metadata()?.len()))
 }
 
 /// Gives `to` the attributes of `from`. The owner first: a change of it takes set-id bits and capabilities away.

@@ -3,13 +3,12 @@
 use super::{copy, stripes};
 use crate::recovery::Label;
 use anyhow::{Context, Result, anyhow, ensure};
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply, SEEK_DATA, SEEK_HOLE, TimeSpec, if_any};
-use brickraft_vocabulary::stripe::reader::{Source, StripedFile};
-use brickraft_vocabulary::stripe::{BAD_LAYOUT, ChunkSizes, Head, Layout, Measured, UNIT};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, if_any};
+use brickraft_vocabulary::stripe::reader::Source;
+use brickraft_vocabulary::stripe::{BAD_LAYOUT, ChunkSizes, Layout, Measured};
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Copies the held object `from` of `brick` to the new name `to`, with its holes and attributes. `connect` opens a volume by its name.
@@ -36,33 +35,14 @@ pub fn restore_held<V: Volume>(brick: &Path, from: &Path, to: &Path, connect: im
 
 /// Completes `output`, which is a copy of the head.
 fn add_chunks(chunks: &impl Source, layout: Layout, sizes: ChunkSizes, output: &File) -> Result<()> {
-    let explain = |e: Errno| match e {
-        Errno::ENOENT => anyhow!("a chunk is gone or too short, as after a deletion or truncation; the held file has only the start"),
-        BAD_LAYOUT => anyhow!("only a part of this striped file's head is held"),
-        e => anyhow!("read a chunk: {e}"),
-    };
-    let (size, never) = (output.metadata()?.len(), TimeSpec::default());
-    let (gfid, kind, (atime, mtime, ctime)) = (Gfid::ROOT, FileKind::File, (never, never, never));
-    let attr = Attr { gfid, kind, mode: 0, nlink: 0, uid: 0, gid: 0, rdev: 0, size, blocks: 0, atime, mtime, ctime };
-    let file = StripedFile::open(chunks, Box::new(Head { attr, layout, is_deleted: false, generation: None }), sizes).map_err(explain)?;
-    let size = file.head.attr.size;
-    for extent in file.head.layout.live() {
-        let mut at = extent.start;
-        while at < extent.end.min(size) {
-            let start = match file.seek(chunks, at, SEEK_DATA) {
-                Err(Errno::ENXIO) => break,
-                found => found.map_err(explain)?,
-            };
-            at = file.seek(chunks, start, SEEK_HOLE).map_err(explain)?.min(extent.end).max(start);
-            for offset in (start..at).step_by(UNIT as usize) {
-                output.write_all_at(&file.read(chunks, offset, (at - offset).min(UNIT) as u32).map_err(explain)?, offset)?;
-            }
-        }
-    }
-    Ok(output.set_len(size)?)
+    stripes::copy_chunks(chunks, layout, sizes, output, &mut |_| {}).map_err(|e| match e.raw_os_error().map(Errno) {
+        Some(Errno::ENOENT) => anyhow!("a chunk is gone or too short, as after a deletion or truncation; the held file has only the start"),
+        Some(BAD_LAYOUT) => anyhow!("only a part of this striped file's head is held"),
+        _ => anyhow!("copy a chunk: {e}"),
+    })
 }
 
-/// The chunks in a volume. The head, whose gfid is the root's here, is all holes.
+/// The chunks in a volume.
 struct Chunks<V>(V);
 
 impl<V: Volume> Source for Chunks<V> {
@@ -71,7 +51,7 @@ impl<V: Volume> Source for Chunks<V> {
     }
 
     fn seek(&self, gfid: Gfid, offset: u64, whence: u32) -> Result<u64, Errno> {
-        if gfid == Gfid::ROOT {
+        if gfid == stripes::HEAD {
             return Err(Errno::ENXIO);
         }
         let (Reply::Offset(found), _) = self.0.call(&Fop::Lseek { gfid, offset, whence }, &[])? else { return Err(Errno::EIO) };

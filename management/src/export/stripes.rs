@@ -1,14 +1,22 @@
 //! Joins a striped file: copies its chunks into the copy of its head.
 
 use super::{Bricks, copy};
+use brickraft_brick::internal::sparse;
 use brickraft_brick::store::extents::{self, Ranges};
-use brickraft_vocabulary::stripe::{ChunkSizes, Extent, Layout, Measured, UNIT, XATTR_LAYOUT};
+use brickraft_vocabulary::fop::{self, Attr, FileKind, Gfid, SEEK_DATA, SEEK_HOLE, TimeSpec};
+use brickraft_vocabulary::stripe::reader::{Source, StripedFile};
+use brickraft_vocabulary::stripe::{ChunkSizes, Extent, Head, Layout, Measured, UNIT, XATTR_LAYOUT};
+use bytes::Bytes;
 use rustix::fs::{self, SeekFrom};
 use rustix::io::Errno;
 use std::fs::{File, Metadata};
-use std::io;
+use std::io::{self, Read, Seek};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+
+/// The gfid under which [`copy_chunks`] asks for the head. That is copied already, so a source shows it as empty.
+pub(super) const HEAD: Gfid = Gfid::ROOT;
 
 /// The layout of the object at `path`, and the sizes that it requires.
 pub(super) fn layout(path: &Path, meta: &Metadata) -> io::Result<(Layout, ChunkSizes)> {
@@ -31,8 +39,7 @@ fn set_size(bricks: &Bricks, (layout, sizes): &(Layout, ChunkSizes), output: &Fi
     if size < sizes.head_size() {
         return output.set_len(sizes.head_size()).map(|()| false);
     }
-    let found = layout.chunks().filter_map(|chunk| Some(bricks.find(chunk)?.metadata().map(|meta| (chunk, meta.len()))));
-    let measured = found.collect::<io::Result<Measured>>()?;
+    let measured = Salvage(bricks).measure(&Vec::from_iter(layout.chunks())).map_err(io_error)?;
     match sizes.intact_size(layout, size, &measured) {
         Some(intact) => output.set_len(intact).map(|()| true),
         None => Ok(layout.columns().all(|column| measured.get(&column.gfid()).is_some_and(|size| *size >= sizes.required(column)))),
@@ -52,15 +59,91 @@ pub(super) fn join(
     }
     let output = File::options().write(true).open(to)?;
     let mut is_whole = set_size(bricks, record, &output)?;
+    // What is missing is known by now, and stays a hole.
+    copy_chunks(&Salvage(bricks), layout.clone(), ChunkSizes::default(), &output, copied)?;
     for extent in layout.live() {
         for (column, chunk) in extent.chunks().enumerate() {
             match bricks.find(chunk) {
-                Some(path) => unreserved.extend(copy_column(&copy::open(&path)?, (extent, column), &output, copied)?),
+                Some(path) => unreserved.extend(reserved(&copy::open(&path)?, extent, column)?),
                 None => is_whole = false,
             }
         }
     }
     Ok(is_whole)
+}
+
+/// Completes `output`, which is a copy of the head. The errors are those of [`StripedFile`].
+pub(super) fn copy_chunks(
+    chunks: &impl Source,
+    layout: Layout,
+    sizes: ChunkSizes,
+    output: &File,
+    copied: &mut dyn FnMut(u64),
+) -> io::Result<()> {
+    let (size, never) = (output.metadata()?.len(), TimeSpec::default());
+    let (gfid, kind, (atime, mtime, ctime)) = (HEAD, FileKind::File, (never, never, never));
+    let attr = Attr { gfid, kind, mode: 0, nlink: 0, uid: 0, gid: 0, rdev: 0, size, blocks: 0, atime, mtime, ctime };
+    let file = StripedFile::open(chunks, Box::new(Head { attr, layout, is_deleted: false, generation: None }), sizes).map_err(io_error)?;
+    let size = file.head.attr.size;
+    for extent in file.head.layout.live() {
+        sparse::copy(&Joined { file: &file, chunks }, extent.start..extent.end.min(size), output, 0, copied)?;
+    }
+    output.set_len(size)
+}
+
+fn io_error(e: fop::Errno) -> io::Error {
+    io::Error::from_raw_os_error(e.0)
+}
+
+fn errno(e: impl Into<io::Error>) -> fop::Errno {
+    e.into().raw_os_error().map_or(fop::Errno::EIO, fop::Errno)
+}
+
+struct Joined<'a, S> {
+    file: &'a StripedFile,
+    chunks: &'a S,
+}
+
+impl<S: Source> sparse::Source for Joined<'_, S> {
+    fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
+        match self.file.seek(self.chunks, offset, SEEK_DATA) {
+            Err(fop::Errno::ENXIO) => Ok(None),
+            start => start.and_then(|start| Ok(Some(start..self.file.seek(self.chunks, start, SEEK_HOLE)?))).map_err(io_error),
+        }
+    }
+
+    fn copy_some(&self, range: Range<u64>, to: &File, offset: u64) -> io::Result<u64> {
+        let data = self.file.read(self.chunks, range.start, (range.end - range.start).min(UNIT) as u32).map_err(io_error)?;
+        to.write_all_at(&data, offset).map(|()| data.len() as u64)
+    }
+}
+
+/// The chunks on the bricks' disks. One that is missing counts as empty.
+struct Salvage<'a>(&'a Bricks);
+
+impl Salvage<'_> {
+    fn open(&self, gfid: Gfid) -> Result<Option<File>, fop::Errno> {
+        (gfid != HEAD).then(|| self.0.find(gfid)).flatten().map(|path| copy::open(&path)).transpose().map_err(errno)
+    }
+}
+
+impl Source for Salvage<'_> {
+    fn read(&self, gfid: Gfid, offset: u64, len: u32) -> Result<Bytes, fop::Errno> {
+        let Some(mut chunk) = self.open(gfid)? else { return Ok(Bytes::new()) };
+        let mut data = Vec::with_capacity(len as usize);
+        chunk.seek(io::SeekFrom::Start(offset)).and_then(|_| chunk.take(len.into()).read_to_end(&mut data)).map_err(errno)?;
+        Ok(data.into())
+    }
+
+    fn seek(&self, gfid: Gfid, offset: u64, whence: u32) -> Result<u64, fop::Errno> {
+        let chunk = self.open(gfid)?.ok_or(fop::Errno::ENXIO)?;
+        fs::seek(chunk, if whence == SEEK_HOLE { SeekFrom::Hole(offset) } else { SeekFrom::Data(offset) }).map_err(errno)
+    }
+
+    fn measure(&self, chunks: &[Gfid]) -> Result<Measured, fop::Errno> {
+        let found = chunks.iter().filter_map(|&chunk| Some(self.0.find(chunk)?.metadata().map(|meta| (chunk, meta.len()))));
+        found.collect::<io::Result<_>>().map_err(errno)
+    }
 }
 
 /// Splits a range of a chunk where it is not contiguous in the file.
@@ -70,28 +153,14 @@ fn units((start, end): (u64, u64)) -> impl Iterator<Item = (u64, u64)> {
         .filter(|(start, end)| start < end)
 }
 
-/// Returns the ranges of the file that have space in the chunk, but no data.
-fn copy_column(chunk: &File, (extent, column): (&Extent, usize), to: &File, copied: &mut dyn FnMut(u64)) -> io::Result<Ranges> {
-    let [first, last] = [0, extent.covered(to.metadata()?.len())].map(|bytes| extent.chunk_offset(column, extent.start + bytes));
-    let (mut at, mut data, mut buffer) = (first, Ranges::new(), vec![0; UNIT as usize]);
-    while at < last {
-        let start = match fs::seek(chunk, SeekFrom::Data(at)) {
-            Err(Errno::NXIO) => break,
-            found => found?,
-        };
-        at = fs::seek(chunk, SeekFrom::Hole(start))?;
-        data.push((start, at));
-        for (start, end) in units((start, at.min(last))) {
-            let buffer = &mut buffer[..(end - start) as usize];
-            chunk.read_exact_at(buffer, start)?;
-            to.write_all_at(buffer, extent.file_offset(column, start))?;
-            copied(end - start);
-        }
+/// The ranges of the file that have space in a chunk, but no data.
+fn reserved(chunk: &File, extent: &Extent, column: usize) -> io::Result<Ranges> {
+    let [first, last] = [extent.start, extent.end].map(|at| extent.chunk_offset(column, at));
+    let (mut data, mut at) = (Ranges::new(), first);
+    while let Some(next) = sparse::data_in(chunk, at..last)? {
+        data.push((next.start, next.end));
+        at = next.end;
     }
-    let reserved = extents::subtract(&extents::allocated(chunk, first, extent.chunk_offset(column, extent.end))?, &data);
-    Ok(reserved
-        .into_iter()
-        .flat_map(units)
-        .map(|(start, end)| (extent.file_offset(column, start), extent.file_offset(column, end - 1) + 1))
-        .collect())
+    let reserved = extents::subtract(&extents::allocated(chunk, first, last)?, &data).into_iter().flat_map(units);
+    Ok(reserved.map(|(start, end)| (extent.file_offset(column, start), extent.file_offset(column, end - 1) + 1)).collect())
 }

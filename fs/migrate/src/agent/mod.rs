@@ -132,7 +132,7 @@ impl Session {
             Request::Verify(paths) => return Ok(encode(&signature::verify(tree, path, job.from, &paths, step)?)),
             Request::Begin { brick, incarnation } => self.staging = Some((job, phases::begin(tree, path, job, brick, incarnation)?)),
             Request::Apply(ops) => tree.apply_all(&ops)?,
-            Request::Copy(transfers) => transfers.into_iter().try_for_each(|transfer| data::copy(tree, transfer))?,
+            Request::Copy(transfers) => transfers.iter().try_for_each(|transfer| data::copy(tree, transfer))?,
             Request::Prepare => phases::prepare(tree, job)?,
             Request::Discard => phases::discard(tree, job)?,
             Request::Switch(root, tags) => phases::switch(tree, job, root, tags)?,

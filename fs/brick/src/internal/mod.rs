@@ -1,0 +1,3 @@
+//! What is public only so that other crates of this workspace can reach it. It may change in any release.
+
+pub mod sparse;
