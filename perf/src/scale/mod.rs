@@ -1,4 +1,21 @@
-//! How the cost of a volume's maintenance grows with its number of files. `perf/README.md` describes the steps and the columns.
+//! How the cost of a volume's maintenance grows with its number of files.
+//!
+//! It needs root, `perf` and `mkfs.xfs`. Each size and shape gets three new servers, and a volume with two copies on a sparse XFS image.
+//! One file in 100 has 4 KiB, and the others are empty.
+//!
+//! | step | is timed until a write has succeeded after |
+//! |---|---|
+//! | `start` | all servers were started, following an orderly stop, and the bricks are in sync |
+//! | `failover` | the primary's server got SIGKILL, or SIGTERM with `--orderly` |
+//! | `rejoin` | that server was started again, and its brick is in sync |
+//! | `check`, `scrub`, `grow` | `volume check`; `volume scrub --wait`; `add-brick` of a second group, and the rebalance |
+//!
+//! - Each step but `rejoin` begins with restarted servers and a remounted image. The image itself may be cached, so a real disk is slower.
+//! - In each step a writer creates and syncs 100 files (`--writes`) in a populated directory. A long step outlasts it.
+//! - *Syscalls* are those of all servers until both step and writer have ended, including heartbeats and background work. Operations inside
+//!   `io_uring` do not count. *Read* is what the bricks' file system read from its device. *Peak* and *final* are the resident memory of the
+//!   largest server. A server's start has a brief peak that does not depend on the files, so compare *final* there too.
+//! - *Ratio* compares with the first size. *100 million* extends the line through both sizes, which multiplies their noise by about 100.
 
 mod pool;
 mod syscalls;

@@ -1,4 +1,16 @@
-//! What snapshots and geo-replication cost. `perf/README.md` describes the parts.
+//! What snapshots and geo-replication cost. It needs root, and prints a table for each part, with the ratio to the first column.
+//!
+//! - `scaling` grows one volume of empty files through `--sizes`, in directories of 100. The volume and its geo-replication target have one
+//!   brick each, on an XFS image in memory. Each round creates a snapshot beside a writer that syncs every write. It then writes 4 KiB to 100
+//!   files across the tree, replicates them, lists the diff, restores the snapshot, and verifies each result. The times are medians of whole
+//!   commands, with warm caches. The commands for a round and a restore poll, which hides differences below 0.1 and 0.5 s.
+//! - `overwrite` uses the client library on one brick, in a preallocated image (`--data`). It overwrites 4 KiB in each MiB of one file, with an
+//!   fsync each, and then all of another: without a snapshot, and twice after each one. With more copies, saved blocks also cross the network.
+//! - `link` replicates random data to a second cluster, over TLS and a link of 400 Mbit/s with a round trip of 50 ms. It times one whole
+//!   `sync`, including both snapshots. The link's rate is what remains after the headers of Ethernet, IP and TCP.
+//! - `apps` runs the applications of `rack` on XFS and ext4 in memory, where flushes are cheap. *One each minute* starts when the disk image
+//!   exists, so most other rows create their files after the latest snapshot, and save little. *One each row* comes between a row's
+//!   preparation and its workload, so it measures the first seconds after a snapshot.
 
 mod overwrite;
 mod scaling;
