@@ -101,13 +101,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let dir = tempfile::Builder::new().prefix("grow").tempdir_in(&data)?;
     let mut circumstances = Circumstances::now(load_average())?;
     let place = Place { program: &program, dir: dir.path() };
-    let _servers = (1..=3).map(|number| place.server(number)).collect::<Result<Vec<_>>>()?;
-    for host in ["127.0.0.2", "127.0.0.3"] {
-        place.ask(&["peer", "probe", host])?;
-    }
+    let _servers = place.cluster(3)?;
     let brick = |n: usize| format!("127.0.0.{}:{}", n % 3 + 1, dir.path().join(format!("b{n}")).display());
-    place.ask(&["volume", "create", "grow", "replica", "2", &brick(0), &brick(1), &brick(2), &brick(3), "force"])?;
-    place.ask(&["volume", "start", "grow"])?;
+    place.volume("grow", &[0, 1, 2, 3].map(brick), &[])?;
     let mounts = ["writer", "onlooker"].map(|name| dir.path().join(name));
     let mount = |mnt: &PathBuf| {
         fs::create_dir(mnt)?;

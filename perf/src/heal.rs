@@ -69,17 +69,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let dir = tempfile::Builder::new().prefix("heal").tempdir_in(&data)?;
     let mut circumstances = Circumstances::now(load_average())?;
     let place = Place { program: &program, dir: dir.path() };
-    let mut servers = Vec::new();
-    for number in 1..=3 {
-        servers.push(place.server(number)?);
-    }
-    for host in ["127.0.0.2", "127.0.0.3"] {
-        place.ask(&["peer", "probe", host])?;
-    }
+    let mut servers = place.cluster(3)?;
     let brick = |n: u32| format!("127.0.0.{n}:{}", dir.path().join(format!("b{n}")).display());
-    place.ask(&["volume", "create", "heal", "replica", "2", &brick(1), &brick(2), "force"])?;
-    place.ask(&["volume", "start", "heal"])?;
-    place.until("both bricks are in sync", || place.is_whole(2))?;
+    place.volume("heal", &[1, 2].map(brick), &[])?;
     let mnt = dir.path().join("mnt");
     fs::create_dir(&mnt)?;
     place.ask(&["mount", "127.0.0.1,127.0.0.2:heal", mnt.to_str().context("a plain path")?])?;

@@ -37,7 +37,23 @@ impl Place<'_> {
         Ok(server)
     }
 
-    /// The command that runs that server.
+    /// Starts so many servers, from `127.0.0.1` on, as one cluster.
+    pub(crate) fn cluster(&self, count: u32) -> Result<Vec<Server>> {
+        let servers = (1..=count).map(|number| self.server(number)).collect::<Result<Vec<_>>>()?;
+        servers.iter().skip(1).try_for_each(|server| self.ask(&["peer", "probe", &server.host]).map(drop))?;
+        Ok(servers)
+    }
+
+    /// Creates and starts the one volume, with two copies and the options `off` turned off. Waits until its bricks are in sync.
+    pub(crate) fn volume(&self, name: &str, bricks: &[String], off: &[String]) -> Result<()> {
+        let words = ["volume", "create", name, "replica", "2"].into_iter().chain(bricks.iter().map(String::as_str));
+        self.ask(&Vec::from_iter(words.chain(["force"])))?;
+        off.iter().try_for_each(|option| self.ask(&["volume", "set", name, option, "off"]).map(drop))?;
+        self.ask(&["volume", "start", name])?;
+        self.until("all bricks are in sync", || self.is_whole(bricks.len()))
+    }
+
+    /// The command that runs the server at `127.0.0.NUMBER`.
     pub(crate) fn command(&self, number: u32) -> Result<Command> {
         let host = format!("127.0.0.{number}");
         let url = |port| format!("http://{host}:{port}");

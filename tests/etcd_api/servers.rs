@@ -1,6 +1,8 @@
 //! Servers as processes in one network namespace, each at a loopback address of its own, with flags as a test wants.
 
 use crate::support::dev::enter;
+pub use crate::support::server::{client, host, peer};
+use crate::support::server::{server, url_flags};
 use crate::support::{BRICKRAFT, Daemon, Netns, output, run, text, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -16,18 +18,6 @@ pub struct Servers {
     pub daemons: BTreeMap<usize, Daemon>,
     pub netns: Netns,
     pub dir: tempfile::TempDir,
-}
-
-pub fn host(i: usize) -> String {
-    format!("127.0.0.{}", i + 1)
-}
-
-pub fn client(i: usize) -> String {
-    format!("http://{}:2379", host(i))
-}
-
-pub fn peer(i: usize) -> String {
-    format!("http://{}:2380", host(i))
 }
 
 /// `m0=http://...,m1=http://...`
@@ -59,11 +49,8 @@ impl Servers {
 
     /// The command that runs server `i`.
     pub fn server(&self, i: usize, flags: &[&str]) -> Command {
-        let mut c = enter(&self.netns, [BRICKRAFT, "server", "--name", &format!("m{i}"), "--data-dir"]);
-        c.arg(self.data(i));
-        c.args(["--listen-client-urls", &client(i), "--advertise-client-urls", &client(i)]);
-        c.args(["--listen-peer-urls", &peer(i), "--initial-advertise-peer-urls", &peer(i)]);
-        c.args(["--listen-brick-addr", &format!("{}:24007", host(i))]).args(flags);
+        let mut c = server(&self.netns, BRICKRAFT, i, &format!("m{i}"), &self.data(i));
+        c.args(flags);
         c
     }
 
@@ -72,9 +59,7 @@ impl Servers {
         let link = self.dir.path().join("etcd");
         let _ = std::os::unix::fs::symlink(BRICKRAFT, &link);
         let mut c = enter(&self.netns, [link.as_os_str()]);
-        c.args(["--name", &format!("m{i}"), "--data-dir"]).arg(self.data(i));
-        c.args(["--listen-client-urls", &client(i), "--advertise-client-urls", &client(i)]);
-        c.args(["--listen-peer-urls", &peer(i), "--initial-advertise-peer-urls", &peer(i)]).args(flags);
+        c.args(["--name", &format!("m{i}"), "--data-dir"]).arg(self.data(i)).args(url_flags(i)).args(flags);
         c
     }
 

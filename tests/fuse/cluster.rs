@@ -1,6 +1,7 @@
 //! Three servers as processes of their own, each with a disk that can lose power.
 
 use crate::support::dev::enter;
+use crate::support::server::server;
 use crate::support::status::bricks_in_sync;
 use crate::support::{BRICKRAFT, Daemon, Netns, Unmount, command, memory_disk, output, run, run_unmount, wait_for};
 use std::fs::{self, File};
@@ -64,12 +65,8 @@ impl Cluster {
 
     pub fn boot(&mut self, servers: &[usize]) {
         for &n in servers {
-            let (host, log) = (format!("127.0.0.{}", n + 1), self.dir.path().join(format!("server{n}.log")));
-            let mut c = enter(&self.netns, [self.program.as_str(), "server", "--name", &format!("s{n}"), "--data-dir"]);
-            c.arg(self.dir.path().join(format!("stores/{n}"))).arg(format!("--listen-brick-addr={host}:24007"));
-            c.args(["listen-client", "advertise-client"].map(|flag| format!("--{flag}-urls=http://{host}:2379")));
-            c.args(["listen-peer", "initial-advertise-peer"].map(|flag| format!("--{flag}-urls=http://{host}:2380")));
-            self.servers[n] = Some(Daemon::spawn(c, &log));
+            let command = server(&self.netns, &self.program, n, &format!("s{n}"), &self.dir.path().join(format!("stores/{n}")));
+            self.servers[n] = Some(Daemon::spawn(command, &self.dir.path().join(format!("server{n}.log"))));
         }
         for n in servers {
             let status =

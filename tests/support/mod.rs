@@ -5,6 +5,7 @@
 pub mod dev;
 pub mod posix;
 pub mod released;
+pub mod server;
 pub mod status;
 
 use std::ffi::OsStr;

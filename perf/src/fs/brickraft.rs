@@ -34,20 +34,8 @@ impl Brickraft {
     /// Starts all, and waits until the bricks are in sync.
     pub(super) fn start((program, size): (&Path, &Size), dir: &Path, bricks: &[PathBuf]) -> Result<Self> {
         let place = Place { program, dir };
-        let servers = (1..=3).map(|number| place.server(number)).collect::<Result<Vec<_>>>()?;
-        for host in ["127.0.0.2", "127.0.0.3"] {
-            place.ask(&["peer", "probe", host])?;
-        }
-        let named = named(bricks, 0);
-        let mut words = vec!["volume", "create", NAME, "replica", "2"];
-        words.extend(named.iter().map(String::as_str));
-        words.push("force");
-        place.ask(&words)?;
-        for option in &size.off {
-            place.ask(&["volume", "set", NAME, option, "off"])?;
-        }
-        place.ask(&["volume", "start", NAME])?;
-        place.until("all bricks are in sync", || place.is_whole(bricks.len()))?;
+        let servers = place.cluster(3)?;
+        place.volume(NAME, &named(bricks, 0), &size.off)?;
         let mut volume = Self {
             program: program.into(),
             dir: dir.into(),

@@ -24,12 +24,8 @@ fn connections() -> Result<[f64; 2]> {
 /// Three servers, of which the second and third have a brick.
 pub(super) fn measure(place: &Place<'_>, count: u32) -> Result<String> {
     ensure!(count > 0, "--failover needs --sessions 1 or more");
-    let servers = (1..=3).map(|number| place.server(number)).collect::<Result<Vec<_>>>()?;
-    servers[1..].iter().try_for_each(|server| place.ask(&["peer", "probe", &server.host]).map(drop))?;
-    let [first, second] = [1, 2].map(|n| format!("{}:{}/brick{n}", servers[n].host, place.dir.display()));
-    place.ask(&["volume", "create", VOLUME, "replica", "2", &first, &second, "force"])?;
-    place.ask(&["volume", "start", VOLUME])?;
-    place.until("the bricks are in sync", || place.is_whole(2))?;
+    let servers = place.cluster(3)?;
+    place.volume(VOLUME, &[1, 2].map(|n| format!("{}:{}/brick{n}", servers[n].host, place.dir.display())), &[])?;
     // Thousands of threads would take the processors from the servers, which clients on other hosts cannot do.
     let mut one = CpuSet::new();
     one.set(sched_getcpu());
