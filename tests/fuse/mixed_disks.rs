@@ -34,6 +34,6 @@ fn a_file_with_an_acl_on_xfs_is_the_same_in_a_snapshot_and_its_clone() {
     let expected = shell("echo text > file; setfacl -m u:1001:r file; getfattr -dm - file | tail -n +2");
     cluster.brickraft(&["volume", "snapshot", "create", "s", "v", "no-timestamp"]);
     assert_eq!(shell("setfacl -b file; getfattr -dm - .snaps/s/file | tail -n +2"), expected);
-    cluster.brickraft(&["--mode", "script", "volume", "snapshot", "clone", "v/copy", "s"]);
+    cluster.brickraft(&["volume", "snapshot", "clone", "v/copy", "s"]);
     assert_eq!(shell("getfattr -dm - copy/file | tail -n +2"), expected);
 }

@@ -8,6 +8,7 @@ import shutil
 import signal
 import stat
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -385,6 +386,8 @@ def options() -> None:
         with gluster_mount():
             change("d6", "d7", "d8")
             shell("head -c 9M /dev/urandom > image")
+        # GlusterFS creates the directories of its trash without gfids, and answers ENOENT for those until they are a second old.
+        time.sleep(2)
         with gluster_mount():
             expected = describe(MOUNT)
     with pool():

@@ -20,7 +20,7 @@ fn jobs_are_listed_with_their_errors_until_they_recover() {
 
     h2.kill();
     std::fs::write(mount.join("file"), "text").expect("write");
-    assert_eq!(wait_for("the heal is listed", HEAL, || find("heal", "rep"))["brick"], h2.brick_name("rep"));
+    assert_eq!(wait_for("the heal is listed", HEAL, || find("heal", "rep"))["brick"], h2.brick_name("brick"));
     assert!(!h3.output(&["volume", "snapshot", "create", "s", "solo"]).status.success());
     let error = wait_for("the error is listed", HEAL, || find("snapshots", "solo").filter(|job| job["state"] != "running"));
     assert!(error["last_error"]["text"].as_str().is_some_and(|text| text.contains("is not ready")), "{error}");

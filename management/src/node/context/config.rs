@@ -317,7 +317,7 @@ mod tests {
         assert_eq!(parse("periodic", "1h30m"), AutoCompaction::Periodic(Duration::from_secs(5400)));
         assert_eq!(parse("periodic", "500ms"), AutoCompaction::Periodic(Duration::from_millis(500)));
         assert_eq!(parse("revision", "1000"), AutoCompaction::Revision(1000));
-        for (mode, retention) in [("revision", "1h"), ("periodic", "x"), ("periodic", ""), ("periodic", "10y"), ("often", "1")] {
+        for (mode, retention) in [("revision", "1h"), ("periodic", "x"), ("periodic", ""), ("periodic", "10x"), ("often", "1")] {
             assert!(AutoCompaction::parse(mode, retention).is_err(), "{mode} {retention}");
         }
     }

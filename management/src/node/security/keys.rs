@@ -215,7 +215,8 @@ impl Worker for Renewal {
 
     async fn work(&mut self) -> Result<Progress> {
         let view = self.cluster.view();
-        let Some(record) = view.authority() else { return Ok(Progress::Idle) };
+        // A restored server has no certificate to renew. `status` has a note of its own for that.
+        let Some(record) = view.authority().filter(|_| self.keys.held().is_some()) else { return Ok(Progress::Idle) };
         let unusable = "the cluster's certificate authority cannot be used; `brickraft cluster secure` creates a new one";
         self.keys.follow(record, self.id).map_err(|e| Permanent(e.context(unusable)))?;
         let (ours, mut recorded) = (IdentityRecord { generation: record.generation }, Ok(true));

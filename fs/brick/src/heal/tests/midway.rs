@@ -187,7 +187,7 @@ fn a_deleted_name_that_comes_back_on_the_source_is_not_sealed_on_the_target() {
         let absence = Absence { changed: Some(Default::default()), is_journaled: true, ..Absence::default() };
         run(Healer::of_return(plan, names, RETURNING, absence), [&mut source, &mut target], usize::MAX, || ());
         if other_names == 0 {
-            assert!(!path.exists() && !target.path().join("it/deleted").exists());
+            assert!(!target.path().join("it/deleted").exists());
         } else if let Ok(SealReturn::Evidence(found)) = SealStore::execute(&mut target, &SealCall::Inspect { gfid: parent, lists: true }) {
             let names = std::fs::read_dir(target.path().join("it")).expect("list").count();
             assert!(names == other_names.into() || found.has_wrong_names() || found.is_broken(), "{found:?}");

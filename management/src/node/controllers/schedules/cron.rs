@@ -5,6 +5,8 @@ use chrono::{DateTime, Utc};
 use croner::parser::CronParser;
 
 const LINE_BYTES_MAX: usize = 255;
+/// For each field. cron would run `*/90` minutes every hour, which nobody means.
+const STEPS_MAX: [u32; 5] = [60, 24, 31, 12, 7];
 const WORDS: [&str; 7] = ["hourly", "daily", "midnight", "weekly", "monthly", "yearly", "annually"];
 
 #[derive(Debug)]
@@ -23,6 +25,13 @@ impl Cron {
         let parser = CronParser::builder().sloppy_ranges(true).dom_and_dow(needs_both_days).build();
         let invalid = |e| anyhow!("invalid cron line {text:?}: {e} Each field is *, N, N-M, */STEP or a list of them");
         let cron = Self(parser.parse(&line).map_err(invalid)?);
+        for (field, max) in text.split_whitespace().zip(STEPS_MAX) {
+            let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
+            ensure!(
+                steps.all(|step| step <= max),
+                "invalid cron line {text:?}: a step counts within its field, so {field} allows at most {max}"
+            );
+        }
         ensure!(cron.next(0) < u64::MAX, "the cron line {text:?} matches no date");
         Ok(cron)
     }
