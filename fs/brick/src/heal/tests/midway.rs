@@ -162,7 +162,7 @@ fn a_name_that_is_restored_does_not_hide_the_loss_of_another() {
 fn a_deleted_name_that_comes_back_on_the_source_is_not_sealed_on_the_target() {
     let (parent, gfid, name, mode, uid, gid) = (OBJECT, Gfid([2; 16]), Bytes::from("deleted"), 0o700, 0, 0);
     // Only a small directory is listed when it is inspected.
-    for other_names in [0, 2000_u16] {
+    for other_names in [2, 0, 2000_u16] {
         let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
         let [mut source, mut target] = temp.each_ref().map(dir_store);
         let (path, mut record, mut len) = (source.path().join("it/deleted"), [0; 128], 0);
@@ -186,7 +186,7 @@ fn a_deleted_name_that_comes_back_on_the_source_is_not_sealed_on_the_target() {
         let (plan, names) = changes.take_with_names();
         let absence = Absence { changed: Some(Default::default()), is_journaled: true, ..Absence::default() };
         run(Healer::of_return(plan, names, RETURNING, absence), [&mut source, &mut target], usize::MAX, || ());
-        if other_names == 0 {
+        if other_names == 2 {
             assert!(!target.path().join("it/deleted").exists());
         } else if let Ok(SealReturn::Evidence(found)) = SealStore::execute(&mut target, &SealCall::Inspect { gfid: parent, lists: true }) {
             let names = std::fs::read_dir(target.path().join("it")).expect("list").count();
