@@ -1,8 +1,11 @@
 //! A brick whose disk fails or hangs while it returns to its group, or at a checkpoint.
 
 use super::recipes::{act, content, world, write};
+use super::usage::core;
 use super::world::World;
-use crate::replica::BrickId;
+use crate::heal::HealPlan;
+use crate::replica::dispatch::RoleState;
+use crate::replica::{BrickId, ReplicaCore};
 use crate::store::SimStore;
 use std::time::Duration;
 
@@ -54,4 +57,19 @@ fn changes_go_on_while_its_sync_hangs() {
     store(&mut w, brick).set_stalled(false);
     w.run_until("the brick joins as soon as its sync ends", Duration::from_secs(10), |w| w.all_in_sync());
     content(&mut w, 0);
+}
+
+/// Otherwise damage that no scrub repairs would stop the heal again and again.
+#[test]
+fn a_scrub_that_a_heal_has_waited_for_still_counts_after_another() {
+    let (mut w, absent) = (world(2, 1), 3);
+    let primary = w.config.primary;
+    for precedes in [Some(absent), None] {
+        let ReplicaCore { cx, parts } = core(&mut w, primary);
+        let RoleState::Primary(p) = &mut parts.role else { panic!("not the primary") };
+        assert!(p.scrubs.begin(cx, &mut p.pipeline.heals, HealPlan::full(), precedes));
+        w.run_for(Duration::from_secs(5));
+    }
+    let RoleState::Primary(p) = &mut core(&mut w, primary).parts.role else { panic!("not the primary") };
+    assert!(!p.scrubs.is_running() && p.scrubs.take_compared(absent));
 }

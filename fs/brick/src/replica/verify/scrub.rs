@@ -59,7 +59,7 @@ pub struct Scrubs {
     running: Option<Scrub>,
     /// Files of which a copy does not match its checksum.
     rotten: BTreeSet<Gfid>,
-    /// The brick whose heal may go on, because the scrub that preceded it has ended.
+    /// The brick whose heal may go on, because the scrub that preceded it has ended. Other scrubs can end before that brick asks again.
     compared: Option<BrickId>,
     /// This brick has lost or regained names. A full scrub is due, and no checkpoint may come before it.
     has_loss: bool,
@@ -193,7 +193,7 @@ impl Scrubs {
         self.failures += 1;
         // A failing scrub must not keep a brick out for ever.
         if self.failures >= FAILED_MAX {
-            (self.compared, self.has_loss) = (precedes, false);
+            (self.compared, self.has_loss) = (precedes.or(self.compared), false);
             forget_cursor(cx);
         }
         true
@@ -203,7 +203,7 @@ impl Scrubs {
     pub fn next_stage(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, repairs: &mut Repairs, checkpoints: &mut Checkpoints) -> bool {
         let Some(s) = self.running.take_if(|s| !s.next_stage(cx, pipeline, repairs, checkpoints)) else { return true };
         (self.failures, self.has_loss) = (0, self.has_loss && s.leg.is_none());
-        self.compared = s.precedes.filter(|_| !s.left_out || s.healed == 0);
+        self.compared = s.precedes.filter(|_| !s.left_out || s.healed == 0).or(self.compared);
         false
     }
 

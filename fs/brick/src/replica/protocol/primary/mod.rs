@@ -33,7 +33,7 @@ pub struct Primary {
     pub pipeline: Pipeline,
     pub checkpoints: Checkpoints,
     pub joins: Joins,
-    scrubs: Scrubs,
+    pub scrubs: Scrubs,
     pub confirmer: Confirmer,
     pub repairs: Repairs,
     blocks: BlockRepairs,
