@@ -63,6 +63,7 @@ REPLAYS = {
     ("survivor", "mid-heal", "scrub", 2, 5): ["directory far/top.ID entry remove", "striped far/ID.it inode remove"],
     ("survivor", "stopped", "heal", 2, 5): ["directory it inode zero", "* * tree remove"],
     ("survivor", "stopped", "rebalance", 2, 5): ["brick far/snapshots/1 inode unreadable"],
+    ("survivor", "power-cut", "heal", 2, 5): ["directory it *inode revert"],
     ("survivor", "power-cut", "list", 2, 5): ["[!b]* * tree remove"],
     ("survivor", "dirty", "heal", 2, 5): ["[!b]* * tree remove"],
     ("returning", "stopped", "scrub", 2, 5): ["* index/XX/XX/* entry flip"],

@@ -38,6 +38,11 @@ async fn has_lost_write(cx: &Cx, ours: &Evidence, theirs: &Evidence) -> Result<b
         && (ours.has_lost_write || seals::call(cx, cx.source, SealCall::HasApplied { seq }).await? == Some(SealReturn::Answer(true))))
 }
 
+/// A directory's repair waits until the target is in sync, which another object can delay. Its older state must not be served meanwhile.
+async fn note_lost_write(cx: &Cx, gfid: Gfid, theirs: &Evidence) -> Result<(), Errno> {
+    seals::call(cx, cx.source, SealCall::NoteLostWrite { gfid, version: theirs.recorded().version }).await.map(drop)
+}
+
 /// Whether the source has lost an inode write that the target cannot give back. A copy of it would pass for right.
 pub(super) async fn has_irreparable_lost_write(cx: &Cx, gfid: Gfid) -> Result<bool, Errno> {
     let (ours, theirs) = (inspect(cx, cx.source, gfid, false).await?, inspect(cx, cx.target, gfid, false).await?);
@@ -81,6 +86,7 @@ pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, ours: Eviden
     let has_lost_write = differs && unmet.is_none() && has_lost_write(cx, &ours, &theirs).await?;
     if has_lost_write && source.attr.kind == FileKind::Dir {
         // Its names may be older too, which only its version shows.
+        note_lost_write(cx, gfid, &theirs).await?;
         cx.note_damaged(gfid);
         return Ok(Proof { permit: None, unmet: None });
     }
@@ -344,9 +350,12 @@ pub(super) async fn is_left_to_repair(cx: &Cx, dir: Gfid, found: &Evidence) -> R
             let theirs = inspect(cx, cx.target, dir, true).await?;
             theirs.seal.is_some() && !theirs.is_broken()
         }
-    } else {
+    } else if cx.peers.is_target_stale && found.seal.is_some() {
         // XFS keeps the names of a small directory in its inode, so one lost write takes them back together with their seal.
-        cx.peers.is_target_stale && found.seal.is_some() && has_lost_write(cx, found, &inspect(cx, cx.target, dir, false).await?).await?
+        let theirs = inspect(cx, cx.target, dir, false).await?;
+        has_lost_write(cx, found, &theirs).await? && note_lost_write(cx, dir, &theirs).await.map(|()| true)?
+    } else {
+        false
     };
     is_left.then(|| cx.note_damaged(dir));
     Ok(is_left)

@@ -180,6 +180,8 @@ pub enum SealCall {
     NoteWrongNames { gfid: Gfid },
     /// The lost name with this hash is about to return. The directory's sum still has it, and so stays as it is.
     ExpectName { dir: Gfid, hash: u64 },
+    /// Another brick shows that the object once had this later version here. It counts as having lost a write until it is repaired.
+    NoteLostWrite { gfid: Gfid, version: u64 },
 }
 
 /// The result of a [`SealCall`].

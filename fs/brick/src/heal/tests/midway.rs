@@ -159,6 +159,30 @@ fn a_name_that_is_restored_does_not_hide_the_loss_of_another() {
 }
 
 #[test]
+fn a_restarted_source_learns_from_a_heal_that_its_directory_has_lost_a_write() {
+    let temp = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let [mut source, mut target] = temp.each_ref().map(dir_store);
+    let (top, mut record, mut len) = (source.path().to_owned(), [0; 128], 0);
+    for store in [&mut target, &mut source] {
+        store.enable();
+        apply(store, 2, &Fop::MkDir { parent: Gfid::ROOT, name: "it".into(), gfid: OBJECT, mode: 0o777, uid: 0, gid: 0 });
+        len = rustix::fs::getxattr(store.path().join("it"), XATTR_GFID, &mut record).expect("getxattr");
+        apply(store, 3, &Fop::SetAttr { gfid: OBJECT, set: SetAttr { mode: Some(0o700), ..SetAttr::default() } });
+    }
+    drop(source);
+    rustix::fs::chmod(top.join("it"), Mode::from_raw_mode(0o777)).expect("chmod");
+    rustix::fs::setxattr(top.join("it"), XATTR_GFID, &record[..len], XattrFlags::empty()).expect("setxattr");
+    let mut source = DirStore::open(&top).expect("open");
+    source.enable();
+    source.note_applied(3);
+    assert!(!source.is_broken(OBJECT, true));
+
+    heal(&mut source, &mut target, usize::MAX, || ());
+    assert!(source.is_broken(OBJECT, true), "the older mode would be served");
+    assert_eq!(std::fs::metadata(target.path().join("it")).expect("stat").mode() & 0o777, 0o700);
+}
+
+#[test]
 fn a_deleted_name_that_comes_back_on_the_source_is_not_sealed_on_the_target() {
     let (parent, gfid, name, mode, uid, gid) = (OBJECT, Gfid([2; 16]), Bytes::from("deleted"), 0o700, 0, 0);
     // Only a small directory is listed when it is inspected.

@@ -245,6 +245,7 @@ impl SealStore for DirStore {
             SealCall::FinishRewrite { gfid } => rewrite::finish(self, gfid)?,
             SealCall::NoteWrongNames { gfid } => self.index.sealer.note_unbalanced(gfid),
             SealCall::ExpectName { dir, hash } => self.index.sealer.unbalanced().put(dir, hash),
+            SealCall::NoteLostWrite { gfid, version } => self.index.sealer.versions.put(gfid, version),
             SealCall::SyncHeld => self.index.held.sync()?,
             SealCall::Reindex { parent, ref name, gfid } => {
                 self.mark_dirty(gfid.bucket())?;
