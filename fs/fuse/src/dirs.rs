@@ -5,9 +5,11 @@
 //! - The kernel fills its cache of a directory from all descriptors that use it, and validates it only at offset 0. A listing could then
 //!   continue in the pages of an older one. So only one descriptor of a directory uses that cache at a time.
 
-use super::edge::Edge;
+use super::backend::Backend;
+use super::export;
 use super::filesystem::{File, Open, Res};
-use super::kernel_cache::Ticket;
+use super::kernel_cache::{KernelCache, Ticket};
+use super::nodes::Nodes;
 use brickraft_vocabulary::caller::{Alone, Caller, ELSEWHERE};
 use brickraft_vocabulary::errseq;
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Gfid};
@@ -16,7 +18,6 @@ use brickraft_vocabulary::listing::{Cursor, Order};
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags, INodeNo};
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -97,17 +98,17 @@ struct OpenDirs {
 }
 
 /// The open directories of a mount.
-#[derive(Debug, Default)]
 pub(super) struct Dirs {
+    backend: Arc<Backend>,
+    nodes: Arc<Nodes>,
+    cache: Arc<KernelCache>,
     open: Mutex<OpenDirs>,
-    /// Counts the changes that this mount has completed.
-    changes: AtomicU64,
     journal: Journal,
 }
 
 impl Dirs {
-    pub(super) fn new(journal: &Journal) -> Self {
-        Self { journal: journal.clone(), ..Self::default() }
+    pub(super) fn new(backend: Arc<Backend>, nodes: Arc<Nodes>, cache: Arc<KernelCache>, journal: &Journal) -> Self {
+        Self { backend, nodes, cache, open: Mutex::default(), journal: journal.clone() }
     }
 
     fn lock(&self) -> MutexGuard<'_, OpenDirs> {
@@ -137,15 +138,6 @@ impl Dirs {
         Ok(())
     }
 
-    /// To be called after each change, before the kernel gets the reply. The kernel itself discards attributes that race with a reply.
-    pub(super) fn note_change(&self) {
-        self.changes.fetch_add(1, Ordering::SeqCst);
-    }
-
-    fn changes(&self) -> u64 {
-        self.changes.load(Ordering::SeqCst)
-    }
-
     /// Returns the new handle, and whether it gets the kernel's cache of the node `cached`.
     fn open(&self, cached: Option<INodeNo>, errors: errseq::Cursor) -> (u64, bool) {
         let mut open = self.lock();
@@ -172,9 +164,7 @@ impl Dirs {
             self.journal.set(CACHING, handle, || None);
         }
     }
-}
 
-impl Edge {
     /// A directory whose names are about to change. The kernel would still serve its old listing to a descriptor that seeks into it.
     pub(super) fn dir_to_change(&self, ino: INodeNo) -> Res<Gfid> {
         self.nodes.drop_listing(ino);
@@ -183,9 +173,9 @@ impl Edge {
 
     /// While nobody changes a directory the kernel keeps its listing.
     pub(super) fn open_listing(&self, ino: INodeNo) -> Open {
-        let state = |dir| (self.volume.undisturbed_in(dir), self.volume.order_of(dir), self.errors(dir));
+        let state = |dir| (self.backend.volume.undisturbed_in(dir), self.backend.volume.order_of(dir), self.backend.errors(dir));
         let (alone, order, errors) = self.nodes.gfid(ino).map(state).unwrap_or_default();
-        let (handle, caches) = self.dirs.open(alone.map(|_| ino), errors);
+        let (handle, caches) = self.open(alone.map(|_| ino), errors);
         let mut flags = FopenFlags::empty();
         flags.set(FopenFlags::FOPEN_CACHE_DIR, caches);
         // The cache of another handle is left alone.
@@ -195,7 +185,7 @@ impl Edge {
 
     /// The entries `.` and `..`, as far as they come after `offset`.
     fn dots(&self, caller: &Caller, (dir, gfid): (INodeNo, Gfid), offset: u64) -> Res<Vec<DirEntry>> {
-        let parent = match matches!(offset, 0 | DOT).then(|| self.parent(caller, dir, gfid)) {
+        let parent = match matches!(offset, 0 | DOT).then(|| export::parent(&self.backend, &self.nodes, caller, dir, gfid)) {
             None => return Ok(Vec::new()),
             Some(Ok(parent)) => parent,
             Some(Err(e @ (ELSEWHERE | Errno::EINTR | Errno::ENOTCONN))) => return Err(e),
@@ -217,7 +207,7 @@ impl Edge {
         plus: bool,
         mut add: impl FnMut(&DirEntry, u64, Ticket) -> bool,
     ) -> Res<()> {
-        let stream = self.dirs.get(fh.0).ok_or(Errno::EBADF)?;
+        let stream = self.get(fh.0).ok_or(Errno::EBADF)?;
         let mut stream = stream.lock().expect("no panic holds it");
         if offset == 0 {
             stream.cache_bytes = 0;
@@ -232,17 +222,17 @@ impl Edge {
         let position = if matches!(offset, DOT | DOTDOT) { 0 } else { offset };
         // A rewind must see the directory anew; going on where the last answer stopped need not ask again.
         if position == 0 || stream.position != position || stream.plus != plus {
-            stream.seek(position, self.volume.order_of(gfid), plus);
+            stream.seek(position, self.backend.volume.order_of(gfid), plus);
             if position != 0 {
                 // The kernel's cache may now be pieced together from several listings.
                 self.nodes.drop_listing(dir);
             }
         }
-        let changes = self.dirs.changes();
+        let changes = self.backend.changes();
         stream.revalidate(caller, changes);
         if stream.ahead.is_empty() && !stream.end {
-            stream.ticket = self.ticket();
-            let (entries, end) = match stream.cursor.page_as(&*self.volume, caller, gfid, plus) {
+            stream.ticket = self.cache.timeouts.ticket();
+            let (entries, end) = match stream.cursor.page_as(&*self.backend.volume, caller, gfid, plus) {
                 // The kernel asks for the rest.
                 Err(ELSEWHERE) if !dots.is_empty() => return Ok(()),
                 page => page?,

@@ -7,8 +7,11 @@
 //! `filesystem`, which volumes (`operations`) and unions (`union::operations`) implement.
 
 mod attach;
+mod backend;
+mod files;
+mod lookups;
+mod replies;
 mod convert;
-mod copy;
 mod counters;
 mod credentials;
 mod device;
@@ -33,7 +36,6 @@ mod retries;
 mod ring;
 mod seek;
 mod serve;
-mod set_id;
 mod union;
 mod waiters;
 mod wire;
@@ -164,7 +166,7 @@ impl Mount {
         }
         let (unmounter, number) = (session.unmount_callable(), attach::device_of(dir).inspect_err(detached)?);
         attach::read_ahead(number);
-        edge.cache.start(&*edge.volume, &raw, number).inspect_err(detached)?;
+        edge.cache.start(&*edge.backend.volume, &raw, number).inspect_err(detached)?;
         let buffers = (by_ring && journal.is_some()).then(|| resume::new_buffers(plan(options))).flatten();
         let (journal, threads) = (journal.cloned().unwrap_or_default(), options.threads);
         let connection = Connection { edge, dispatcher, device: raw, number, by_ring, buffers, threads, journal };
@@ -181,7 +183,7 @@ impl Mount {
         let ring = by_ring.then(|| Ring::start_in(buffers.as_ref(), device, plan(options), dispatcher)).transpose()?;
         if options.farewell {
             let edge = Arc::clone(edge);
-            dispatcher.farewell.start(connection.number, move || edge.volume.close(), || ());
+            dispatcher.farewell.start(connection.number, move || edge.backend.volume.close(), || ());
         }
         Ok(Self { session, unmounter: None, ring, dir: dir.to_owned(), connection })
     }
@@ -216,7 +218,7 @@ fn plan(options: &MountOptions) -> Plan {
 
 fn assemble(volume: Arc<dyn Volume>, options: &MountOptions, by_ring: bool, journal: &Journal) -> (Arc<Edge>, Arc<Dispatcher>) {
     let pause = Arc::default();
-    let edge = Arc::new(Edge::new(volume.into_translator(), options.clone(), waiters_max(by_ring), journal, &pause));
+    let edge = Arc::new(Edge::new(volume.into_translator(), options, waiters_max(by_ring), journal, &pause));
     (Arc::clone(&edge), Dispatcher::with_pause(edge, Farewell::default(), pause))
 }
 

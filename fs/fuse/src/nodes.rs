@@ -9,7 +9,7 @@ mod resume;
 
 use super::kernel_cache::Validity;
 use super::permissions::Ownership;
-use super::set_id::SET_GID;
+use super::permissions::SET_GID;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, TimeSpec};
 use brickraft_vocabulary::journal::Journal;

@@ -4,16 +4,18 @@
 //! or the root of the mount. So the rules of its `setattr_prepare` are applied again here, to current attributes. Root is not checked.
 
 use super::credentials::{Capability, Credentials};
-use super::edge::Edge;
+use super::backend::Backend;
 use super::filesystem::{Asker, Change, Res};
-use super::set_id::SET_GID;
+use super::nodes::Nodes;
 use brickraft_vocabulary::acl::{WRITE, XATTR_ACCESS, XATTR_DEFAULT, permits};
-use brickraft_vocabulary::caller::User;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, SetAttr};
+use brickraft_vocabulary::caller::{Caller, User};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, SetAttr};
 use brickraft_vocabulary::steps::ExpectedOwner;
 use bytes::Bytes;
 use fuser::INodeNo;
+use std::sync::Arc;
 
+pub(super) const SET_GID: u32 = 0o2000;
 const STICKY: u32 = 0o1000;
 /// How often a change is checked while other mounts keep changing the owner.
 const ATTEMPTS_MAX: usize = 16;
@@ -134,7 +136,35 @@ fn names_group(acl: &[u8], gid: u32) -> bool {
     acl.get(4..).unwrap_or_default().chunks_exact(8).any(|entry| entry[..2] == [8, 0] && entry[4..] == gid.to_le_bytes())
 }
 
-impl Edge {
+/// The checks that the kernel cannot make, and the set-group-id bit where it leaves that to the file system.
+pub(super) struct Permissions {
+    backend: Arc<Backend>,
+    nodes: Arc<Nodes>,
+}
+
+impl Permissions {
+    pub(super) const fn new(backend: Arc<Backend>, nodes: Arc<Nodes>) -> Self {
+        Self { backend, nodes }
+    }
+
+    /// Whether a change of a file's content or owner leaves set-group-id alone if the group may not execute the file: as on ext4, it does
+    /// for root and for members of the file's group.
+    pub(super) fn keeps_set_gid(&self, asker: Asker, ino: INodeNo) -> bool {
+        let who = Credentials::of(asker);
+        asker.is_root()
+            || self.nodes.set_gid_group(ino).is_some_and(|gid| who.is_member(gid) || who.user().is_some_and(|user| user.uid == 0))
+    }
+
+    /// Clears the bit, as the kernel demands when somebody outside the group sets an ACL. `owner` is the precondition of that change.
+    pub(super) fn clear_set_gid(&self, caller: &Caller, gfid: Gfid, owner: &[u8]) -> Result<(), Errno> {
+        caller.waits()?;
+        let mode = self.backend.call_attr(caller, &Fop::GetAttr { gfid })?.mode;
+        if mode & SET_GID == 0 {
+            return Ok(());
+        }
+        self.backend.apply(caller, &Fop::SetAttr { gfid, set: SetAttr { mode: Some(mode & !SET_GID), ..SetAttr::default() } }, owner).map(drop)
+    }
+
     /// Runs `apply` if `asker` may make the change. `apply` must send its second argument as the payload: see [`ExpectedOwner`].
     pub(super) fn if_permitted<T>(
         &self,
@@ -146,8 +176,8 @@ impl Edge {
         let Some(change) = change.filter(|_| !asker.is_root()) else { return apply(Permit::default(), &[]) };
         let (caller, gfid) = (&asker.caller().checking_permissions(), self.nodes.gfid(ino)?);
         let attempt = || {
-            let attr = self.call_attr(caller, &Fop::GetAttr { gfid })?;
-            let acl = || self.call_data(caller, &Fop::GetXattr { gfid, name: Bytes::from_static(XATTR_ACCESS) });
+            let attr = self.backend.call_attr(caller, &Fop::GetAttr { gfid })?;
+            let acl = || self.backend.call_data(caller, &Fop::GetXattr { gfid, name: Bytes::from_static(XATTR_ACCESS) });
             // The kernel knows the caller's credentials best, so its decision stands if it had the right owner.
             let permit = if self.nodes.has_owner(ino, &attr) { Permit::default() } else { change.check(asker, &attr, acl)? };
             apply(permit, &change.precondition(&attr).encode())

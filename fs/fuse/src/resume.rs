@@ -112,14 +112,14 @@ impl Mount {
         let settings = saved.single(SETTINGS)?.ok_or_else(|| io::Error::other("the mount's journal has no FUSE connection"))?;
         let (edge, dispatcher) = assemble(volume, options, by_ring, journal);
         dispatcher.extended_setxattr.store(settings.extended_setxattr, Relaxed);
-        edge.maps_direct.store(settings.maps_direct, Relaxed);
+        edge.files.maps_direct.store(settings.maps_direct, Relaxed);
         edge.nodes.restore(saved)?;
-        edge.handles.restore(saved)?;
+        edge.files.handles.restore(saved)?;
         edge.dirs.restore(saved)?;
-        edge.locks.restore(saved)?;
-        edge.handles.all().iter().for_each(|handle| edge.cache.content.files.opened(handle.ino, Some((0, handle.opener)), handle.maps));
+        edge.files.locks.restore(saved)?;
+        edge.files.handles.all().iter().for_each(|handle| edge.cache.content.files.opened(handle.ino, Some((0, handle.opener)), handle.maps));
         edge.cache.timeouts.inherit(std::time::Instant::now());
-        edge.cache.start(&*edge.volume, &device, settings.number)?;
+        edge.cache.start(&*edge.backend.volume, &device, settings.number)?;
         let handover = saved.single(PARKED)?;
         journal.set(PARKED, (), || None);
         // It fails if the volume was unmounted meanwhile. The threads then find that out, and close the sessions.
@@ -178,13 +178,13 @@ impl Connection {
 
     pub(super) fn save(&self) {
         let Self { edge, dispatcher, number, buffers, .. } = self;
-        let (extended_setxattr, maps_direct) = (dispatcher.extended_setxattr.load(Relaxed), edge.maps_direct.load(Relaxed));
+        let (extended_setxattr, maps_direct) = (dispatcher.extended_setxattr.load(Relaxed), edge.files.maps_direct.load(Relaxed));
         let ring_entries = buffers.as_ref().map_or(0, |buffers| buffers.entries);
         self.journal.set(SETTINGS, (), || Some(Settings { number: *number, extended_setxattr, maps_direct, ring_entries }));
         edge.nodes.save();
-        edge.handles.save();
+        edge.files.handles.save();
         edge.dirs.save();
-        edge.locks.save();
+        edge.files.locks.save();
     }
 
     /// What a pause needs.

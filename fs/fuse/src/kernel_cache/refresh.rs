@@ -17,7 +17,7 @@ use super::notifier::{Notifier, StatTarget};
 use super::open_files::{OpenFile, OpenFiles, State};
 use super::pages::WHOLE;
 use crate::MountOptions;
-use crate::edge::attr_of;
+use crate::backend::attr_of;
 use crate::filesystem::Res;
 use crate::nodes::{Nodes, inode_number};
 use crate::waiters::Waiters;
