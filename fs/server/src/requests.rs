@@ -18,7 +18,7 @@ use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
 use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
-use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::internal::inspect::Inspect;
 use brickraft_vocabulary::leases::LeaseRequest;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::session::{Conditions, SessionRequest, Tagged};
@@ -310,7 +310,7 @@ impl<'a> Reader<'a> {
         if let Some(refusal) = self.admission.refusal(&fop) {
             return self.reply(id, Err(refusal));
         }
-        if matches!(fop, Fop::Inspect { query: Inspection::SNAPSHOTS, .. }) {
+        if matches!(Inspect::of(&fop), Some((_, Inspect::Snapshots))) {
             let who = (user, self.executor().groups.clone());
             let answer = Box::pin(self.server.answer_snapshot_queries(self.admission, who, position.epoch, &payload)).await;
             return self.answer(id, answer);

@@ -1,17 +1,17 @@
 //! copy_file_range(2): the loop that a client runs, and the request that has a primary copy within its group.
 //!
-//! On the wire a copy is a pair of steps ([`Piece::steps`]): a marked `Read`, and a `Write` without payload. The primary executes both as
-//! ordinary operations of the mount, and passes the data from one to the other. So replication, permissions, quotas, leases and retries
-//! need not know of copies.
+//! The primary executes a [`Piece`] as an ordinary read and write of the mount, and passes the data from one to the other. So replication,
+//! permissions, quotas, leases and retries need not know of copies.
 
 use crate::caller::Caller;
 use crate::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply, SEEK_DATA, SEEK_HOLE};
-use crate::steps::Step;
 use crate::stripe::UNIT;
 use crate::translator::Translator;
 use crate::volume::Through;
 use brickraft_driver::buffer::Buffer;
 use bytes::Bytes;
+
+pub use crate::compat::copy::is_source;
 
 /// The feature bit of a primary that executes [`Piece::steps`].
 pub const COPIES: u64 = 1 << 18;
@@ -19,8 +19,6 @@ pub const COPIES: u64 = 1 << 18;
 pub const OFFLOAD_BYTES_MIN: u64 = 4 << 20;
 /// The most data that one call copies. The kernel keeps the destination locked meanwhile.
 const CALL_BYTES_MAX: u64 = 256 << 20;
-/// Marks a `Read` whose data goes to the next step.
-const PIPED: Through = Through { fence: u64::from_be_bytes(*b"\xffcopysrc"), hold: 0 };
 
 /// The arguments of [`Translator::copy_range_as`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,24 +55,6 @@ pub struct Piece {
     pub to: (Gfid, u64),
     /// At most [`PAYLOAD_BYTES_MAX`](crate::fop::PAYLOAD_BYTES_MAX).
     pub len: u32,
-}
-
-impl Piece {
-    /// Only for servers with [`COPIES`]. The read returns no data, and fails with `ENODATA` if it is short. The write returns a
-    /// [`checksum`] as its data, except in a retry. Nothing is executed after a short write.
-    #[must_use]
-    pub const fn steps(self, through: Through) -> [Step; 2] {
-        [
-            Step::Do { fop: Fop::Read { gfid: self.from.0, offset: self.from.1, len: self.len }, through: PIPED, bytes: 0 },
-            Step::Do { fop: Fop::Write { gfid: self.to.0, offset: self.to.1 }, through, bytes: 0 },
-        ]
-    }
-}
-
-/// Whether a step is the read of a [`Piece`].
-#[must_use]
-pub const fn is_source(step: &Step) -> bool {
-    matches!(step, Step::Do { fop: Fop::Read { .. }, through: PIPED, .. })
 }
 
 /// The XXH3 of the data that a copy has written, big-endian. A mount needs it to detect the loss of unsynced data.

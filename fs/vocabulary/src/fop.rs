@@ -4,6 +4,7 @@
 //! The words are GlusterFS's. Both types are encoded with postcard (FORMAT.md, "brick protocol"): new
 //! variants go to the end.
 
+use crate::internal::inspect::Inspect;
 use crate::internal::effects::{Effects, NameChange, Named};
 use crate::locks::Lock;
 use bytes::Bytes;
@@ -558,9 +559,12 @@ impl Fop {
     pub const fn answer_bytes(&self) -> usize {
         match self {
             Self::Read { len: bytes, .. } | Self::ReadDir { bytes, .. } => *bytes as usize,
-            Self::Inspect { query: crate::inspection::Inspection::SNAPSHOTS, .. } => PAYLOAD_BYTES_MAX,
-            // Up to 3 MiB each, in a frame's head of 16.
-            Self::Inspect { query: crate::inspection::Inspection::Xattrs, .. } => PAYLOAD_BYTES_MAX / 4,
+            Self::Inspect { query, .. } => match Inspect::decode(*query) {
+                Inspect::Snapshots => PAYLOAD_BYTES_MAX,
+                // Up to 3 MiB each, in a frame's head of 16.
+                Inspect::Xattrs => PAYLOAD_BYTES_MAX / 4,
+                _ => 0,
+            },
             _ => 0,
         }
     }

@@ -22,18 +22,3 @@ pub enum Inspection {
     /// The ranges between `offset` and `end` that have disk space.
     Allocated { offset: u64, end: u64 },
 }
-
-/// Later queries are `Sums` of empty ranges at an offset that earlier releases refuse with `EINVAL`.
-impl Inspection {
-    /// The group's [`BucketSizes`], whatever the object.
-    pub const SIZES: Self = Self::Sums { offset: u64::MAX, end: 31 };
-    /// The group's [`Orphans`], whatever the object.
-    pub const ORPHANS: Self = Self::Sums { offset: u64::MAX, end: 30 };
-    /// The [queries](crate::snapshot::query) in the payload, whatever the object.
-    pub const SNAPSHOTS: Self = Self::Sums { offset: u64::MAX, end: 40 };
-    /// Its signature.
-    pub const SIGNATURE: Self = Self::Sums { offset: u64::MAX, end: 0 };
-    /// Reports that its content does not match its signature. The primary starts to verify and repair its copy, and answers as for
-    /// [`Self::SIGNATURE`].
-    pub const REPAIR: Self = Self::Sums { offset: u64::MAX, end: 1 };
-}

@@ -24,6 +24,7 @@ pub mod acl;
 pub mod caller;
 pub mod changes;
 pub mod checksum;
+mod compat;
 pub mod copy;
 pub mod errseq;
 pub mod fop;

@@ -10,7 +10,8 @@ use super::store::{HealStore, Reader};
 use brickraft_copy::content::UNREADABLE;
 use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::{Errno, FileKind, FopResult, Gfid, Reply};
-use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::inspection::{Inspection};
+use brickraft_vocabulary::internal::inspect::Inspect;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -40,13 +41,15 @@ pub fn execute<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealRes
 
 /// Answers [`Fop::Inspect`](brickraft_vocabulary::fop::Fop::Inspect).
 pub(crate) fn inspect<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, inspection: Inspection) -> FopResult {
-    let answer = match inspection {
-        Inspection::Stat => HealReturn::Stats(vec![Some(stat(store, gfid)?.ok_or(Errno::ENOENT)?)]),
-        Inspection::Xattrs => query(store, &HealCall::Xattrs { gfid })?,
-        Inspection::SIGNATURE | Inspection::REPAIR => HealReturn::Signature(stored::load(store, gfid)?),
+    let answer = match Inspect::decode(inspection) {
+        Inspect::Stat => HealReturn::Stats(vec![Some(stat(store, gfid)?.ok_or(Errno::ENOENT)?)]),
+        Inspect::Xattrs => query(store, &HealCall::Xattrs { gfid })?,
+        Inspect::Signature | Inspect::ReportMismatch => HealReturn::Signature(stored::load(store, gfid)?),
         // Unlike the heal call, it leaves a scrub's watch on the file alone.
-        Inspection::Sums { offset, end } => sums(store, gfid, offset, end)?,
-        Inspection::Allocated { offset, end } => query(store, &HealCall::Allocated { gfid, offset, end })?,
+        Inspect::Sums { offset, end } => sums(store, gfid, offset, end)?,
+        Inspect::Allocated { offset, end } => query(store, &HealCall::Allocated { gfid, offset, end })?,
+        // The primary answers these, not its store.
+        Inspect::BucketSizes | Inspect::Orphans | Inspect::Snapshots => return Err(Errno::EINVAL),
     };
     postcard::to_allocvec(&answer).map(|encoded| Reply::Data(encoded.into())).map_err(|_| Errno::EIO)
 }

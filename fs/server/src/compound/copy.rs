@@ -3,7 +3,7 @@
 use super::{CompoundExecutor, Position, split_payload};
 use brickraft_brick::replica::ReplicaError;
 use brickraft_vocabulary::caller::User;
-use brickraft_vocabulary::copy::{checksum, is_source};
+use brickraft_vocabulary::copy::{Piece, checksum};
 use brickraft_vocabulary::fop::{Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
@@ -34,22 +34,17 @@ impl CompoundExecutor<'_> {
         pair: &[Step],
         outcomes: &mut Vec<Outcome>,
     ) -> Result<bool, ReplicaError> {
-        let [source @ Step::Do { fop: read @ Fop::Read { len, .. }, .. }, Step::Do { fop: write @ Fop::Write { .. }, through, bytes: 0 }] =
-            pair
-        else {
-            return Err(ReplicaError::Errno(Errno::EINVAL));
-        };
-        if !is_source(source) || *len as usize > PAYLOAD_BYTES_MAX {
-            return Err(ReplicaError::Errno(Errno::EINVAL));
-        }
-        let (_, data) = self.operation(user, position, Through::default(), read.clone(), Bytes::new()).await?;
+        let piece = Piece::from_steps(pair).filter(|(piece, _)| piece.len as usize <= PAYLOAD_BYTES_MAX);
+        let (Piece { from, to, len }, through) = piece.ok_or(ReplicaError::Errno(Errno::EINVAL))?;
+        let (read, write) = (Fop::Read { gfid: from.0, offset: from.1, len }, Fop::Write { gfid: to.0, offset: to.1 });
+        let (_, data) = self.operation(user, position, Through::default(), read, Bytes::new()).await?;
         // Only the mount can tell whether the end of a chunk is a hole or a loss.
-        if data.len() != *len as usize {
+        if data.len() != len as usize {
             return Err(ReplicaError::Errno(Errno::ENODATA));
         }
         outcomes.push(Ok((Reply::Done, Bytes::new())));
-        self.server.prepare_projects(self.admission, self.session, std::iter::once((write, &data[..], false))).await;
-        let (reply, _) = self.operation(user, position.step(1), *through, write.clone(), data.clone()).await?;
+        self.server.prepare_projects(self.admission, self.session, std::iter::once((&write, &data[..], false))).await;
+        let (reply, _) = self.operation(user, position.step(1), through, write, data.clone()).await?;
         let written = if let Reply::Written { len, .. } = reply { data.len().min(len as usize) } else { 0 };
         // A retry reads again, but its write may be answered from the reply cache.
         outcomes.push(Ok((reply, if position.retry { Bytes::new() } else { checksum(&data[..written]) })));

@@ -1,13 +1,13 @@
 //! What clients ask a primary about snapshots. The queries need no lease, since their answers never change.
 //!
-//! A request is a single [`Fop::Inspect`] of [`Inspection::SNAPSHOTS`] with a list of queries as its payload. The primary answers at least
+//! A request is a single [`Inspect::Snapshots`] with a list of queries as its payload. The primary answers at least
 //! the first. Every list is *at least once*: a page may repeat earlier items, or be empty although more follow. A [`Cursor`] stays usable
 //! after a failover or a move; the list of that directory or bucket then starts again.
 
 use super::{Cut, Object};
 use crate::caller::Caller;
 use crate::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, Reply};
-use crate::inspection::Inspection;
+use crate::internal::inspect::Inspect;
 use crate::translator::Translator;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -119,7 +119,7 @@ impl Query {
 /// The request has failed as a whole; `EREMCHG` if the subject of the first query has moved.
 pub fn ask(group: &(impl Translator + ?Sized), caller: &Caller, queries: &[&Query]) -> Result<Vec<Answered>, Errno> {
     let payload = postcard::to_allocvec(&queries[..queries.len().min(QUERIES_MAX)]).expect("plain data");
-    let (reply, mut data) = group.call_as(caller, &Fop::Inspect { gfid: Gfid::FAR, query: Inspection::SNAPSHOTS }, &payload)?;
+    let (reply, mut data) = group.call_as(caller, &Inspect::Snapshots.on(Gfid::FAR), &payload)?;
     let Reply::Data(answers) = reply else { return Err(Errno::EIO) };
     let answers: Answers = postcard::from_bytes(&answers).map_err(|_| Errno::EIO)?;
     if !(1..=queries.len()).contains(&answers.len()) || answers.iter().flatten().map(|(_, len)| *len as usize).sum::<usize>() != data.len()

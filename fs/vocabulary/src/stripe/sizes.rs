@@ -6,8 +6,8 @@
 //! - Its *growth*: the size after the unsynced writes that extended the file. The primary records it together with the file's size.
 //!   A crash can lose such writes. The file then ends before the first lost byte, as it would on a local file system.
 
-use super::{BAD_LAYOUT, Extent, Layout, StripeOp, chunk_gfid};
-use crate::fop::{Attr, Errno, Fop, Gfid, TimeSpec};
+use super::{BAD_LAYOUT, Extent, Layout, chunk_gfid};
+use crate::fop::{Attr, Errno, Gfid, TimeSpec};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -81,8 +81,8 @@ pub struct Checkpoint {
     chunks: Measured,
 }
 
-/// A request that travels as the payload of a [`StripeOp`] which is harmless on servers of 0.3.0. Those with an `mtime` are refused if
-/// the file has another one, because a write may then have overtaken the mount's measurements.
+/// A request about the sizes of a striped file. Those with an `mtime` are refused if the file has another one, because a write may then
+/// have overtaken the mount's measurements.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants explain their fields")]
 #[non_exhaustive]
@@ -97,26 +97,8 @@ pub enum SizeOp {
     Unreserve { start: u64, end: u64 },
 }
 
-impl SizeOp {
-    /// The operation on this file, and its payload.
-    #[must_use]
-    pub fn on(&self, file: Gfid) -> (Fop, Vec<u8>) {
-        (self.carrier().on(file), postcard::to_allocvec(self).unwrap_or_default())
-    }
-
-    /// The request in the payload of `op`, if there is one.
-    #[must_use]
-    pub fn decode(op: &StripeOp, payload: &[u8]) -> Option<Self> {
-        postcard::from_bytes::<Self>(payload).ok().filter(|request| request.carrier() == *op)
-    }
-
-    const fn carrier(&self) -> StripeOp {
-        if matches!(self, Self::Checkpoint(_)) { StripeOp::SetHoles { id: 0, holes: 0 } } else { StripeOp::Seal }
-    }
-}
-
 impl ChunkSizes {
-    /// The payload of the reply to [`StripeOp::Get`].
+    /// The payload of the reply to [`StripeOp::Get`](super::StripeOp::Get).
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(&(FORMAT, self.clone().xor_with_first_column())).unwrap_or_default()

@@ -26,7 +26,7 @@ use brickraft_driver as driver;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow};
-use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::internal::inspect::Inspect;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step};
@@ -133,7 +133,7 @@ impl<V: Translator> Drop for WriteBehind<V> {
 impl<V: LeaseClient> Translator for WriteBehind<V> {
     fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
         // No deferred change and no lease concerns a snapshot.
-        if matches!(fop, Fop::Inspect { query: Inspection::SNAPSHOTS, .. }) {
+        if matches!(Inspect::of(fop), Some((_, Inspect::Snapshots))) {
             return self.client().call_through_as(caller, fop, payload, through);
         }
         let steps = [Step::Do { fop: fop.clone(), through, bytes: u32::try_from(payload.len()).map_err(|_| Errno::EINVAL)? }];

@@ -14,7 +14,8 @@ use crate::support::parallel::in_parallel;
 use crate::support::timeouts::OPTIONAL;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply, if_any};
-use brickraft_vocabulary::inspection::{Inspection, Orphans};
+use brickraft_vocabulary::inspection::{Orphans};
+use brickraft_vocabulary::internal::inspect::Inspect;
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::project::{PATH_BYTES_MAX, Phase, ProjectId, ProjectOp, Projects};
@@ -281,7 +282,7 @@ impl<V: Translator> Walk<'_, V> {
         let (router, projects) = (Arc::clone(&self.groups.router), self.projects);
         let groups = router.known().groups.clone();
         let lists = in_parallel(self.caller, groups, move |caller, &group| {
-            let list = Fop::Inspect { gfid: Gfid::FAR, query: Inspection::ORPHANS };
+            let list = Inspect::Orphans.on(Gfid::FAR);
             let answer = caller.within(OPTIONAL, || router.group(group)?.call_as(caller, &list, &[]));
             if let Ok((Reply::Data(list), _)) = answer { postcard::from_bytes::<Orphans>(&list).ok() } else { None }
         });

@@ -14,7 +14,6 @@ use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::{ProjectId, normalize, split_source};
 use brickraft_volume::path_error;
-use brickraft_volume::record::GEO_KEY;
 
 /// Jobs that run or wait.
 const UNFINISHED_MAX: usize = 1000;
@@ -128,7 +127,7 @@ async fn clone_volume(cx: &Context, view: &ClusterView, source: &VolumeRecord, s
     buckets.ranges.iter_mut().for_each(|range| range.group = source.group_numbers().take_while(|group| *group < range.group).count());
     let prepare = |volume: &mut VolumeRecord| {
         (volume.options, volume.buckets) = (source.options.clone(), buckets.clone());
-        volume.options.remove(GEO_KEY);
+        volume.set_geo_state(None);
         volume.workers.insert(claim.clone(), 0);
     };
     let submitted = submit(cx, job, prepare).await;
@@ -151,7 +150,7 @@ async fn submit(cx: &Context, mut job: Job, prepare: impl Fn(&mut VolumeRecord))
         let unfinished = view.snapshot_jobs.values().filter(|other| !other.is_finished()).count();
         ensure!(unfinished < UNFINISHED_MAX, "{UNFINISHED_MAX} restores and clones are waiting (brickraft volume snapshot jobs)");
         ensure!(volume.format_level() >= FormatLevel::V4, "a clone needs format level 4 (brickraft volume upgrade {name})");
-        ensure!(!volume.options.contains_key(GEO_KEY), "only geo-replication may change volume {name}; clone to a new volume instead");
+        ensure!(volume.geo_state().is_none(), "only geo-replication may change volume {name}; clone to a new volume instead");
         job.stops_volume = std::mem::replace(&mut volume.status, VolumeStatus::Started) != VolumeStatus::Started;
         prepare(&mut volume);
         // Even unchanged, it keeps two requests for one target apart.

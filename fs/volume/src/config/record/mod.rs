@@ -3,7 +3,7 @@
 mod geo;
 mod level;
 
-pub use geo::GEO_KEY;
+pub use geo::{GEO_KEY, GeoState};
 pub use level::LEVEL_KEY;
 
 use crate::config::buckets::BUCKETS;

@@ -60,7 +60,8 @@ use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::{GATE, Gate, SPANS_MAX, Span, next_name};
-use brickraft_vocabulary::inspection::{BucketSizes, Inspection};
+use brickraft_vocabulary::inspection::{BucketSizes};
+use brickraft_vocabulary::internal::inspect::Inspect;
 use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
@@ -328,7 +329,7 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
         }
         let has_others = weights.iter().filter(|weight| **weight > 0).count() > 1;
         // Dividing gives objects new gfids, and a target of geo-replication must keep those of its source.
-        let may_divide = has_others && !volume.options.contains_key(crate::config::record::GEO_KEY);
+        let may_divide = has_others && volume.geo_state().is_none();
         let heavy = if may_divide { self.heavy(volume, &mut bytes, least.max(1))? } else { Vec::new() };
         Ok((volume.buckets.rebalanced(&weights, &Loads::new(&bytes, free))?, heavy))
     }
@@ -341,7 +342,7 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
     /// Adds what a group holds to the bytes of each bucket. It visits only the buckets that the primary has not counted.
     fn weigh(&self, group: &V, bytes: &mut [u64]) -> Result<(), Trouble> {
         let (sizes, uncounted): BucketSizes =
-            match group.call_as(&Caller::process(), &Fop::Inspect { gfid: Gfid::FAR, query: Inspection::SIZES }, &[]) {
+            match group.call_as(&Caller::process(), &Inspect::BucketSizes.on(Gfid::FAR), &[]) {
                 Ok((Reply::Data(answer), _)) => postcard::from_bytes(&answer).map_err(|_| Errno::EIO)?,
                 // Servers of earlier releases keep no sizes.
                 Ok(_) | Err(Errno::EINVAL | Errno::ENOSYS) => (Vec::new(), vec![(0, u16::MAX)]),

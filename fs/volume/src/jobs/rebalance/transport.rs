@@ -8,7 +8,7 @@ use brickraft_copy::calls::{ExactAttr, HealCall, HealResult, HealReturn};
 use brickraft_copy::wire::{PROTOCOL, Side, Wire};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply, SetAttr};
-use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::internal::inspect::Inspect;
 use brickraft_vocabulary::pipeline::Pipeline;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome};
 use brickraft_vocabulary::translator::Translator;
@@ -80,7 +80,7 @@ impl<'a, V: Translator> Transport<'a, V> {
     /// Has the source's group repair a file that does not match its signature.
     pub(super) fn report_damage(&self, gfid: Gfid) {
         tracing::warn!(%gfid, "a file does not match its checksum, and is not moved until it is repaired");
-        each(self.from, &[Fop::Inspect { gfid, query: Inspection::REPAIR }]);
+        each(self.from, &[Inspect::ReportMismatch.on(gfid)]);
     }
 
     /// Waits for the requests in flight. The engine gets their results.
@@ -179,14 +179,14 @@ impl<'a, V: Translator> Transport<'a, V> {
 fn query(call: &HealCall, gfid: Gfid) -> Option<Fop> {
     let query = match *call {
         HealCall::Read { offset, len, .. } => return Some(Fop::Read { gfid, offset, len }),
-        HealCall::Stat { .. } => Inspection::Stat,
-        HealCall::Xattrs { .. } => Inspection::Xattrs,
-        HealCall::Signature { .. } => Inspection::SIGNATURE,
-        HealCall::Sums { offset, end, .. } => Inspection::Sums { offset, end },
-        HealCall::Allocated { offset, end, .. } => Inspection::Allocated { offset, end },
+        HealCall::Stat { .. } => Inspect::Stat,
+        HealCall::Xattrs { .. } => Inspect::Xattrs,
+        HealCall::Signature { .. } => Inspect::Signature,
+        HealCall::Sums { offset, end, .. } => Inspect::Sums { offset, end },
+        HealCall::Allocated { offset, end, .. } => Inspect::Allocated { offset, end },
         _ => return None,
     };
-    Some(Fop::Inspect { gfid, query })
+    Some(query.on(gfid))
 }
 
 /// The operations that do what `call` does, each with its data.

@@ -16,7 +16,6 @@ use crate::records::ClusterView;
 use crate::snapshot::Origin;
 use anyhow::{Context as _, Result, ensure};
 use brickraft_volume::apply::WHOLE_VOLUME;
-use brickraft_volume::record::GEO_KEY;
 use serde_json::Value;
 use std::rc::Rc;
 
@@ -68,7 +67,7 @@ impl GeoCommands {
             Command::Create { credential, force } => {
                 return create::create(side, &view, peer.context("name the target as HOST::VOLUME")?, credential, force).await;
             }
-            Command::Delete { force: true } if volume.options.contains_key(GEO_KEY) && !view.geo.contains_key(&volume.id) => {
+            Command::Delete { force: true } if volume.geo_state().is_some() && !view.geo.contains_key(&volume.id) => {
                 return delete_lost(side, &view).await;
             }
             _ => {}

@@ -10,7 +10,7 @@ use crate::records::{ClusterView, VolumeRecord, confinement_key, credential_key,
 use crate::snapshot::{NewSnapshot, Origin, SnapshotRecord, SnapshotState};
 use anyhow::{Context as _, Error, Result, bail, ensure};
 use brickraft_vocabulary::level::FormatLevel;
-use brickraft_volume::record::GEO_KEY;
+use brickraft_volume::record::GeoState;
 use std::ops::Deref;
 use std::rc::Rc;
 
@@ -91,10 +91,10 @@ impl Side {
     /// Writes both records if they are still as in `view`. What mounts may do follows from the session, here and nowhere else.
     pub async fn store(&self, view: &ClusterView, session: &Session, mut volume: VolumeRecord) -> Result<bool> {
         match (session.role, &session.base) {
-            (Role::Source, _) | (Role::Deleting, None) => volume.options.remove(GEO_KEY),
-            (Role::Target | Role::Promoting | Role::Deleting, Some(base)) => volume.options.insert(GEO_KEY.into(), base.cut.0.to_string()),
-            _ => volume.options.insert(GEO_KEY.into(), "read-only".into()),
-        };
+            (Role::Source, _) | (Role::Deleting, None) => volume.set_geo_state(None),
+            (Role::Target | Role::Promoting | Role::Deleting, Some(base)) => volume.set_geo_state(Some(GeoState::Received(base.cut))),
+            _ => volume.set_geo_state(Some(GeoState::ReadOnly)),
+        }
         let (key, mut changes) = (geo_key(&volume.id), Vec::new());
         let expect: [Expect; 2] = [unchanged(view, &key), unchanged(view, &volume_key(&volume.name))];
         if view.geo.get(&volume.id) != Some(session) {
@@ -165,7 +165,7 @@ pub fn eligible<'a>(view: &'a ClusterView, name: &str) -> Result<&'a VolumeRecor
     let volume = started(view, name)?;
     ensure!(volume.format_level() >= FormatLevel::V4, "Volume {name} needs format level 4 (brickraft volume upgrade {name})");
     ensure!(
-        view.geo.contains_key(&volume.id) || !volume.options.contains_key(GEO_KEY),
+        view.geo.contains_key(&volume.id) || volume.geo_state().is_none(),
         "Volume {name} has lost the record of an earlier session (brickraft volume geo-replication {name} delete force)"
     );
     Ok(volume)

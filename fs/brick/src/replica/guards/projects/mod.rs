@@ -22,7 +22,7 @@ use crate::touches::touches;
 use accounts::Accounts;
 pub use accounts::XATTR_RESERVED;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
-use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::internal::inspect::Inspect;
 use brickraft_vocabulary::project::{ProjectConfig, ProjectId, ProjectOp, XATTR_LABEL};
 use brickraft_vocabulary::quota::{Grant, REFRESH, Report};
 use bytes::Bytes;
@@ -73,12 +73,12 @@ impl Guard for Accounts {
         self.prepare(cx, pipeline, r, behind).map_err(ReplicaError::Errno)
     }
 
-    /// The answer to a [`Fop::Project`], [`Inspection::SIZES`] or [`Inspection::ORPHANS`].
+    /// The answer to a [`Fop::Project`], [`Inspect::BucketSizes`] or [`Inspect::Orphans`].
     fn answer(&mut self, cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
-        if matches!(r.fop, Fop::Inspect { query: Inspection::SIZES, .. }) {
+        if let Some((_, Inspect::BucketSizes)) = Inspect::of(&r.fop) {
             return Some(Ok(Reply::Data(postcard::to_allocvec(&self.bucket_sizes()).expect("plain data").into())));
         }
-        if matches!(r.fop, Fop::Inspect { query: Inspection::ORPHANS, .. }) {
+        if let Some((_, Inspect::Orphans)) = Inspect::of(&r.fop) {
             return Some(self.origins.list(cx).map(|orphans| Reply::Data(postcard::to_allocvec(&orphans).expect("plain data").into())));
         }
         let Fop::Project { gfid, op } = r.fop else { return None };

@@ -19,7 +19,8 @@ use crate::touches::{is_change, named_objects};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::gate::MOVER_TIME;
-use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::inspection::{Inspection};
+use brickraft_vocabulary::internal::inspect::Inspect;
 use bytes::Bytes;
 
 /// Most requests that wait during a freeze or a takeover.
@@ -383,7 +384,7 @@ impl Primary {
         {
             return cx.order.done(ticket);
         }
-        if let Fop::Inspect { gfid, query: Inspection::REPAIR } = r.fop {
+        if let Some((gfid, Inspect::ReportMismatch)) = Inspect::of(&r.fop) {
             self.repairs.queue_verification(cx, gfid);
         }
         cx.take_broken_seals();
