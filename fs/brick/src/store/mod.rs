@@ -44,6 +44,7 @@ mod bucket_set;
 mod check;
 pub mod conformance;
 mod dir;
+mod dispatch;
 pub mod extents;
 mod limits;
 mod objects;

@@ -1,9 +1,9 @@
 //! What each operation reads and changes.
 //!
-//! [`Fop::effects`] is the only table of that. The order on a brick, the journal, checksums, snapshots, quotas, fences, leases, the change
-//! log of a rebalance and the mount's caches all derive their answers from it. They match on [`Change`], [`NameChange`] and [`Query`]
-//! without a wildcard. So a new operation with a known effect needs one line here, and a new kind of effect does not compile until each of
-//! them handles it.
+//! [`Fop::effects`] is the only table of that. The order on a brick, the journal, checksums, snapshots, quotas, limits, fences, leases,
+//! striping, the change log of a rebalance and the mount's caches all derive their answers from it. They match on [`Change`],
+//! [`NameChange`] and [`Query`] without a wildcard. So a new operation with a known effect needs one line here, and a new kind of effect does
+//! not compile until each of them handles it.
 
 use crate::fop::{Fop, Gfid, LockHow, SetAttr};
 use crate::stripe::StripeOp;

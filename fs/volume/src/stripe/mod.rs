@@ -18,6 +18,7 @@ mod sync;
 mod usage;
 mod write;
 
+use brickraft_vocabulary::internal::effects::{Change, Effects, Query};
 use crate::cache::writeback::last_outcome;
 use crate::distribute::Distribute;
 use brickraft_driver::sync::{Mutex, MutexGuard};
@@ -80,16 +81,22 @@ fn retry<T>(mut attempt: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
 
 /// Whether an operation with so many `bytes` of payload depends on its file's layout.
 fn needs_layout(fop: &Fop, bytes: usize) -> bool {
-    let reaches = |offset: &u64, len: u64| len > 0 && (HEAD_BYTES_MIN + 1..1 << 63).contains(&offset.saturating_add(len));
-    match fop {
-        Fop::Read { offset, len, .. } => reaches(offset, (*len).into()),
-        Fop::Write { offset, .. } => reaches(offset, bytes as u64),
-        Fop::Fallocate { offset, len, .. } => reaches(offset, *len),
-        Fop::SetAttr { set, .. } => set.size.is_some(),
-        Fop::SetXattr { name, .. } => name == XATTR_FENCE,
-        Fop::Fsync { gfid, .. } => !gfid.is_per_group(),
-        Fop::Lseek { .. } => true,
-        _ => false,
+    let reaches = |offset: u64, len: u64| len > 0 && (HEAD_BYTES_MIN + 1..1 << 63).contains(&offset.saturating_add(len));
+    match fop.effects() {
+        Effects::Query(_, query) => match query {
+            Query::Data { offset, len } => reaches(offset, len.into()),
+            Query::Holes => true,
+            Query::Stat | Query::Open(_) | Query::Metadata | Query::Listing { .. } | Query::Layout(_) | Query::Inspection => false,
+        },
+        Effects::Change(_, change) => match change {
+            Change::Write(offset) => reaches(offset, bytes as u64),
+            Change::Allocate { offset, len, .. } => reaches(offset, len),
+            Change::Resize(..) => true,
+            Change::Xattr(name, value) => name == XATTR_FENCE && value.is_some(),
+            Change::Append | Change::Attributes(_) | Change::Layout(_) | Change::Project => false,
+        },
+        Effects::Sync(gfid) => !gfid.is_per_group(),
+        Effects::None | Effects::Lookup(_) | Effects::Close(_) | Effects::Lock(..) | Effects::Names(_) => false,
     }
 }
 

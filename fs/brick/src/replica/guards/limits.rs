@@ -8,7 +8,7 @@ use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use crate::store::{Limits, xattr_cost};
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid};
-use brickraft_vocabulary::internal::effects::NameChange;
+use brickraft_vocabulary::internal::effects::{Change, NameChange};
 
 /// Linux cannot list more than 64 KiB of attribute names, and a heal must list them. The rest is for our own attributes.
 const XATTR_NAMES_BYTES_MAX: u64 = 65_536 - 256;
@@ -30,19 +30,23 @@ fn fit_to_limits(cx: &mut Cx, fop: &mut Fop) -> Result<(), Errno> {
         within(name.len() as u64, limits.name_bytes, Errno::ENAMETOOLONG)?;
     }
     match fop {
-        Fop::Symlink { target, .. } => within(target.len() as u64, limits.symlink_bytes, Errno::ENAMETOOLONG),
-        Fop::Link { gfid, .. } => cx.attr(*gfid).map_or(Ok(()), |attr| within(u64::from(attr.nlink) + 1, limits.links, Errno::EMLINK)),
+        Fop::Symlink { target, .. } => within(target.len() as u64, limits.symlink_bytes, Errno::ENAMETOOLONG)?,
+        Fop::Link { gfid, .. } => cx.attr(*gfid).map_or(Ok(()), |attr| within(u64::from(attr.nlink) + 1, limits.links, Errno::EMLINK))?,
         Fop::SetAttr { set, .. } => {
             // An invalid time stays as it is, for the store to refuse.
             for time in [&mut set.atime, &mut set.mtime].into_iter().flatten().filter(|time| time.nsec < 1_000_000_000) {
                 *time = limits.clamp_time(*time);
             }
-            within(set.size.unwrap_or(0), limits.file_bytes, Errno::EFBIG)
         }
-        Fop::Fallocate { mode, .. } if !limits.supports_fallocate(*mode) => Err(Errno::EOPNOTSUPP),
-        Fop::Fallocate { offset, len, .. } => within(offset.saturating_add(*len), limits.file_bytes, Errno::EFBIG),
-        Fop::SetXattr { gfid, name, value, .. } if !xattr_fits(cx, &limits, *gfid, name, value) => Err(Errno::ENOSPC),
-        _ => Ok(()),
+        _ => {}
+    }
+    let Some((gfid, change)) = fop.effects().change() else { return Ok(()) };
+    match change {
+        Change::Resize(size, _) => within(size, limits.file_bytes, Errno::EFBIG),
+        Change::Allocate { mode, .. } if !limits.supports_fallocate(mode) => Err(Errno::EOPNOTSUPP),
+        Change::Allocate { offset, len, .. } => within(offset.saturating_add(len), limits.file_bytes, Errno::EFBIG),
+        Change::Xattr(name, Some(value)) if !xattr_fits(cx, &limits, gfid, name, value) => Err(Errno::ENOSPC),
+        Change::Attributes(_) | Change::Xattr(..) | Change::Write(_) | Change::Append | Change::Layout(_) | Change::Project => Ok(()),
     }
 }
 

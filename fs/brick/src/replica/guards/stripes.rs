@@ -7,6 +7,7 @@
 //!
 //! The mover and appliers copy heads as they are, and are exempt.
 
+use brickraft_vocabulary::internal::effects::Change;
 use super::fence::is_applier;
 use super::projects::space::{allocated, end_of_zeros};
 use super::{Admission, Event, Guard};
@@ -98,7 +99,6 @@ impl Guard for Stripes {
     /// Checks a change against the file's layout, adapts the layout to it, and replaces a [`Fop::Stripe`] by what is to be replicated.
     fn admit(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, r: &mut ClientRequest, _: &[Attr]) -> Admission {
         self.check_reclaim_ticket(cx, r).map_err(ReplicaError::Errno)?;
-        let len = r.payload.len() as u64;
         match r.fop {
             Fop::Stripe { gfid, ref op } => {
                 let fop = match SizeOp::decode(op, &r.payload) {
@@ -108,13 +108,8 @@ impl Guard for Stripes {
                 fop.map(|fop| (r.fop, r.payload) = (fop, Bytes::new()))
             }
             _ if cx.is_mover(r) || is_applier(r) => Ok(()),
-            Fop::Write { gfid, offset } => prepare_write(cx, pipeline, gfid, offset, len, false),
-            Fop::Fallocate { gfid, offset, len, .. } => prepare_write(cx, pipeline, gfid, offset, len, false),
-            Fop::Append { gfid } => cx.attr(gfid).and_then(|attr| prepare_write(cx, pipeline, gfid, attr.size, len, true)),
-            Fop::SetAttr { gfid, set: SetAttr { size: Some(size), .. } } => prepare_truncation(cx, pipeline, gfid, size),
             Fop::Link { gfid, .. } if self.deleted.contains_key(&gfid) => Err(Errno::ENOENT),
-            Fop::SetXattr { ref name, .. } | Fop::RemoveXattr { ref name, .. } if is_hidden_xattr(name) => Err(Errno::EPERM),
-            _ => Ok(()),
+            _ => prepare_change(cx, pipeline, r),
         }
         .map_err(ReplicaError::Errno)
     }
@@ -366,6 +361,20 @@ fn translate_size_op(cx: &mut Cx, pipeline: &mut Pipeline, r: &ClientRequest, gf
             Ok(Fop::SetAttr { gfid, set: SetAttr { mtime: Some(attr.mtime), ..SetAttr::default() } })
         }
         _ => Err(WRONG_LAYOUT),
+    }
+}
+
+/// Adapts a file's layout to a mount's change of it.
+fn prepare_change(cx: &mut Cx, pipeline: &mut Pipeline, r: &ClientRequest) -> Result<(), Errno> {
+    let Some((gfid, change)) = r.fop.effects().change() else { return Ok(()) };
+    let len = r.payload.len() as u64;
+    match change {
+        Change::Write(offset) => prepare_write(cx, pipeline, gfid, offset, len, false),
+        Change::Allocate { offset, len, .. } => prepare_write(cx, pipeline, gfid, offset, len, false),
+        Change::Append => cx.attr(gfid).and_then(|attr| prepare_write(cx, pipeline, gfid, attr.size, len, true)),
+        Change::Resize(size, _) => prepare_truncation(cx, pipeline, gfid, size),
+        Change::Xattr(name, _) if is_hidden_xattr(name) => Err(Errno::EPERM),
+        Change::Xattr(..) | Change::Attributes(_) | Change::Layout(_) | Change::Project => Ok(()),
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Damage is left to an [`Arbitration`] among all copies. What a failed operation has left is undone from the primary's copy.
 
+use brickraft_vocabulary::internal::effects::Change;
 use super::arbitration::{Arbitration, Outcome};
 use super::confirm::{Confirmer, Purpose, agree};
 use super::undecided::Undecided;
@@ -196,12 +197,11 @@ impl Repairs {
     /// A failed change may have left the copies different. The primary's wins.
     pub fn queue_undo(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, op: &Op) {
         let Some(&gfid) = op.touches.first() else { return };
-        let data = match op.fop() {
-            Some(Fop::Write { offset, .. }) => Some((*offset, offset.saturating_add(op.payload.len() as u64))),
-            Some(Fop::SetXattr { .. } | Fop::Fallocate { mode: 0 | FALLOC_KEEP_SIZE, .. }) => Some(NO_DATA),
-            Some(Fop::Fallocate { offset, len, .. }) => Some((*offset, offset.saturating_add(*len))),
-            _ => None,
-        };
+        let data = op.fop().and_then(|fop| match fop.effects().change()?.1 {
+            Change::Xattr(_, Some(_)) | Change::Allocate { mode: 0 | FALLOC_KEEP_SIZE, .. } => Some(NO_DATA),
+            change @ (Change::Write(_) | Change::Allocate { .. }) => change.range(op.payload.len() as u64),
+            Change::Append | Change::Attributes(_) | Change::Resize(..) | Change::Xattr(_, None) | Change::Layout(_) | Change::Project => None,
+        });
         let probe = Fop::GetAttr { gfid };
         for peer in cx.others() {
             // Writes to a full disk fail in series, so their repairs are merged.

@@ -34,6 +34,7 @@ pub use plain::{PlainBrick, gfid_of, pointer_of};
 #[cfg(test)]
 pub(crate) use {sys::crash, tests::open};
 
+use crate::store::dispatch::{others, queries};
 use crate::heal::HealStore;
 use crate::store::above::{ABOVE, above};
 use crate::store::objects::objects;
@@ -349,7 +350,7 @@ impl BrickStore for DirStore {
             }
             Fop::SetXattr { gfid, name, value, flags } => attributes::set_xattr(index, durability, *gfid, name, value, *flags).map(done),
             Fop::RemoveXattr { gfid, name } => attributes::remove_xattr(index, durability, *gfid, name).map(done),
-            _ => Err(Errno::EINVAL),
+            queries!() | others!() => Err(Errno::EINVAL),
         };
         if result.is_ok() && index.sealer.is_on {
             index.findings.known().note_change(fop);

@@ -11,6 +11,7 @@ mod power;
 mod sums;
 mod tree;
 
+use crate::store::dispatch::{changes, others, queries};
 use crate::store::above::{ABOVE, above};
 use crate::store::objects::objects;
 use crate::store::watch::Watched;
@@ -457,7 +458,7 @@ impl BrickStore for SimStore {
                 };
                 self.tree.file(*gfid)?.content.seek(*offset, hole).map(Reply::Offset)
             }
-            _ => Err(Errno::EINVAL),
+            changes!() | others!() => Err(Errno::EINVAL),
         }
     }
 
@@ -512,7 +513,7 @@ impl BrickStore for SimStore {
                 self.change(&[gfid.bucket()], |t| t.set_xattr(*gfid, name, Some(value), *flags)).map(|()| Reply::Done)
             }
             Fop::RemoveXattr { gfid, name } => self.change(&[gfid.bucket()], |t| t.set_xattr(*gfid, name, None, 0)).map(|()| Reply::Done),
-            _ => Err(Errno::EINVAL),
+            queries!() | others!() => Err(Errno::EINVAL),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Deleting a file saves a version, and deleting a snapshot merges versions. Both need space, so writes may not take the last of it.
 
+use brickraft_vocabulary::internal::effects::Change;
 use super::{FOR_TRIM, is_own};
 use crate::replica::guards::{fence::is_applier, projects::space::allocated_bytes};
 use crate::replica::{ClientRequest, Cx};
@@ -21,12 +22,16 @@ pub struct Reserve {
 
 impl Reserve {
     pub fn admit(&mut self, cx: &mut Cx, r: &ClientRequest) -> Result<(), Errno> {
-        let (bytes, inodes) = match r.fop {
+        let (bytes, inodes) = match r.fop.effects().change().map(|(_, change)| change) {
             _ if is_own(r, FOR_TRIM) => return Ok(()),
-            Fop::Write { .. } | Fop::Append { .. } => (r.payload.len() as u64, 0),
-            Fop::Fallocate { len, mode, .. } if mode & FALLOC_PUNCH_HOLE == 0 => (len, 0),
-            Fop::Create { gfid, .. } | Fop::MkDir { gfid, .. } if !is_hidden(gfid) && !gfid.is_per_group() => (0, 1),
-            _ => return Ok(()),
+            Some(Change::Write(_) | Change::Append) => (r.payload.len() as u64, 0),
+            Some(Change::Allocate { len, mode, .. }) if mode & FALLOC_PUNCH_HOLE == 0 => (len, 0),
+            Some(Change::Allocate { .. } | Change::Attributes(_) | Change::Resize(..) | Change::Xattr(..)) => return Ok(()),
+            Some(Change::Layout(_) | Change::Project) => return Ok(()),
+            None => match r.fop {
+                Fop::Create { gfid, .. } | Fop::MkDir { gfid, .. } if !is_hidden(gfid) && !gfid.is_per_group() => (0, 1),
+                _ => return Ok(()),
+            },
         };
         let take = |room: (u64, u64)| room.0.checked_sub(bytes.saturating_add(OVERHEAD_BYTES)).zip(room.1.checked_sub(inodes));
         self.room = match self.room.and_then(take) {

@@ -1,5 +1,6 @@
 //! Lookups, listings and the other operations that only read metadata.
 
+use crate::store::dispatch::{changes, others};
 use super::index::{Index, Obj, leaf_path};
 use super::pointer::pointer_at;
 use super::{entry, far};
@@ -83,7 +84,7 @@ pub fn query(index: &mut Index, fop: &Fop) -> FopResult {
             let file = index.file(*gfid)?;
             sys::seek(&file, *offset, hole).map(Reply::Offset)
         }
-        _ => Err(Errno::EINVAL),
+        changes!() | others!() | Fop::Objects { .. } | Fop::Inspect { .. } => Err(Errno::EINVAL),
     }
 }
 
