@@ -7,6 +7,7 @@ mod bad_copies;
 mod bricks;
 mod clean_stop;
 mod coherence;
+mod copy_paths;
 mod crowd;
 mod cuts;
 mod damage;
