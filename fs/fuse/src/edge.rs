@@ -39,7 +39,13 @@ impl std::fmt::Debug for Edge {
 }
 
 impl Edge {
-    pub(super) fn new(volume: Arc<dyn Translator>, options: &MountOptions, waiters_max: usize, journal: &Journal, pause: &Arc<Pause>) -> Self {
+    pub(super) fn new(
+        volume: Arc<dyn Translator>,
+        options: &MountOptions,
+        waiters_max: usize,
+        journal: &Journal,
+        pause: &Arc<Pause>,
+    ) -> Self {
         let locks = Locks::new(Arc::clone(&volume), waiters_max).resumable(journal, pause);
         let nodes = Arc::new(Nodes::new(journal));
         let cache = KernelCache::new(&volume, &nodes, pause, options);

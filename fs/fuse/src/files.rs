@@ -31,7 +31,14 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn new(backend: Arc<Backend>, nodes: Arc<Nodes>, cache: Arc<KernelCache>, locks: Locks, journal: &Journal, is_sync: bool) -> Self {
+    pub(super) fn new(
+        backend: Arc<Backend>,
+        nodes: Arc<Nodes>,
+        cache: Arc<KernelCache>,
+        locks: Locks,
+        journal: &Journal,
+        is_sync: bool,
+    ) -> Self {
         let (handles, locks, maps_direct) = (Handles::new(journal), Arc::new(locks), AtomicBool::new(false));
         Self { backend, nodes, cache, handles, locks, maps_direct, is_sync }
     }

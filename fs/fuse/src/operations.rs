@@ -2,13 +2,12 @@
 
 use super::backend::{attr_of, unexpected};
 use super::edge::Edge;
-use super::replies::forgo_recallable;
-use brickraft_vocabulary::copy::{CopyRange, OFFLOAD_BYTES_MIN};
 use super::filesystem::{Asker, Change, Data, Entry, File, FileLock, FileSystem, Later, LockRequest, Lookup, Name, Open, Res, Stat, Write};
 use super::handles::FENCE_IOCTL;
 use super::kernel_cache::Trigger;
 use super::locks::{F_UNLCK, F_WRLCK};
 use super::permissions::Restricted;
+use super::replies::forgo_recallable;
 use super::ring::Length;
 use super::seek;
 use super::serve::Call;
@@ -16,6 +15,7 @@ use super::waiters;
 use super::wire::{Listing, opcode};
 use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::caller::{ELSEWHERE, User};
+use brickraft_vocabulary::copy::{CopyRange, OFFLOAD_BYTES_MIN};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, StatFs};
 use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::translator::PendingRead;
@@ -47,7 +47,8 @@ fn new_gfid(parent: Gfid, name: &[u8], kind: FileKind) -> Gfid {
 impl FileSystem for Edge {
     fn init(self: Arc<Self>, config: &mut KernelConfig) -> InitFlags {
         self.files.maps_direct.store(config.capabilities().contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP), Ordering::Relaxed);
-        let locks = if self.backend.volume.has_locks() { InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS } else { InitFlags::empty() };
+        let locks =
+            if self.backend.volume.has_locks() { InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS } else { InitFlags::empty() };
         // Not FUSE_READDIRPLUS_AUTO: the kernel would take attributes with the first part of a large directory only, and look up the other names.
         locks
             | self.idmap.capability()
@@ -113,7 +114,8 @@ impl FileSystem for Edge {
             FileKind::Dir => Fop::MkDir { parent, name, gfid, mode, uid, gid },
             _ => Fop::MkNod { parent, name, gfid, kind, mode, rdev, uid, gid },
         };
-        self.backend.make(caller, fop, umask)
+        self.backend
+            .make(caller, fop, umask)
             .map(|attr| self.replies.entry_at((caller, ticket), parent, given, attr))
             .inspect(|entry| self.replies.note_use(asker, entry.ino, &entry.stat.attr))
     }
@@ -123,7 +125,8 @@ impl FileSystem for Edge {
         let (caller, ticket) = (&asker.caller(), self.replies.ticket());
         let (parent, name) = (self.dirs.dir_to_change(parent)?, Bytes::copy_from_slice(name));
         let (gfid, User { uid, gid }) = (new_gfid(parent, &name, FileKind::Symlink), owner);
-        self.backend.make(caller, Fop::Symlink { parent, name, gfid, target: Bytes::copy_from_slice(target), uid, gid }, 0)
+        self.backend
+            .make(caller, Fop::Symlink { parent, name, gfid, target: Bytes::copy_from_slice(target), uid, gid }, 0)
             .map(|attr| self.replies.entry((caller, ticket), None, attr))
     }
 
@@ -251,7 +254,9 @@ impl FileSystem for Edge {
         let changes = self.nodes.changes_of(ino);
         let fetch = || self.lookups.on_object(caller, ino, |gfid| self.backend.call_attr(caller, &Fop::GetAttr { gfid }));
         let attr = match self.cache.content.getattr(caller, ino, if reads { Trigger::Read } else { Trigger::Stat }, fetch) {
-            Err(Errno::ENOENT) => return self.nodes.removed_dir(ino).map(|attr| self.replies.stat(attr, Duration::ZERO)).ok_or(Errno::ENOENT),
+            Err(Errno::ENOENT) => {
+                return self.nodes.removed_dir(ino).map(|attr| self.replies.stat(attr, Duration::ZERO)).ok_or(Errno::ENOENT);
+            }
             attr => attr?,
         };
         if let Some(before) = reads.then(|| self.nodes.as_before(caller.exclusive_lease(), ino, changes, &attr)).flatten() {
@@ -332,7 +337,9 @@ impl FileSystem for Edge {
         if matches!(name, XATTR_ACCESS | XATTR_DEFAULT) {
             self.nodes.reads_acl(ino, self.backend.volume.undisturbed_in(self.nodes.gfid(ino)?));
         }
-        let value = self.lookups.on_object(caller, ino, |gfid| self.backend.call_data(caller, &Fop::GetXattr { gfid, name: Bytes::copy_from_slice(name) }));
+        let value = self
+            .lookups
+            .on_object(caller, ino, |gfid| self.backend.call_data(caller, &Fop::GetXattr { gfid, name: Bytes::copy_from_slice(name) }));
         // `ls -l` asks each file for its label, unless it hears that the file system has none.
         let has_none = name == XATTR_SELINUX && !self.has_selinux;
         value.map(Data::Shared).map_err(|e| if has_none && e == Errno::ENODATA { Errno::EOPNOTSUPP } else { e })
@@ -493,7 +500,13 @@ impl FileSystem for Edge {
         let result = self.nodes.gfid(ino).and_then(|gfid| {
             let fop = Fop::Fallocate { gfid, offset: span.0, len: span.1, mode };
             // The kernel leaves this to us, and does not say who may do without (CAP_FSETID).
-            self.backend.change(caller, &fop, &[], self.files.through(Some(fh)), (!asker.is_root()).then(|| (gfid, self.permissions.keeps_set_gid(asker, ino))))
+            self.backend.change(
+                caller,
+                &fop,
+                &[],
+                self.files.through(Some(fh)),
+                (!asker.is_root()).then(|| (gfid, self.permissions.keeps_set_gid(asker, ino))),
+            )
         });
         self.nodes.changes(ino);
         if result.is_ok() && mode & FallocateFlags::KEEP_SIZE.bits() == 0 {
@@ -517,7 +530,11 @@ impl FileSystem for Edge {
         range.through = self.files.through(Some(fh));
         self.nodes.changes(ino);
         if !asker.is_root() {
-            self.backend.volume.in_order_as(caller, &[Step::DropSetId { gfid, by_root: self.permissions.keeps_set_gid(asker, ino) }], &[])?;
+            self.backend.volume.in_order_as(
+                caller,
+                &[Step::DropSetId { gfid, by_root: self.permissions.keeps_set_gid(asker, ino) }],
+                &[],
+            )?;
         }
         let copied = self.backend.volume.copy_range_as(caller, range);
         self.nodes.changes(ino);
@@ -555,7 +572,11 @@ impl FileSystem for Edge {
 
     fn test_lock(&self, asker: Asker, request: LockRequest) -> Res<FileLock> {
         let caller = &asker.caller();
-        Ok(self.files.locks.test(caller, &self.files.wanted(asker, request)?)?.unwrap_or(FileLock { kind: F_UNLCK, pid: 0, ..request.lock }))
+        Ok(self.files.locks.test(caller, &self.files.wanted(asker, request)?)?.unwrap_or(FileLock {
+            kind: F_UNLCK,
+            pid: 0,
+            ..request.lock
+        }))
     }
 
     /// Taking a lock twice has no effect, so the request may be repeated after the grant.

@@ -3,8 +3,8 @@
 //! The kernel checks them against the attributes that it has, however old. It refreshes those during a path walk, but not for a descriptor
 //! or the root of the mount. So the rules of its `setattr_prepare` are applied again here, to current attributes. Root is not checked.
 
-use super::credentials::{Capability, Credentials};
 use super::backend::Backend;
+use super::credentials::{Capability, Credentials};
 use super::filesystem::{Asker, Change, Res};
 use super::nodes::Nodes;
 use brickraft_vocabulary::acl::{WRITE, XATTR_ACCESS, XATTR_DEFAULT, permits};
@@ -162,7 +162,9 @@ impl Permissions {
         if mode & SET_GID == 0 {
             return Ok(());
         }
-        self.backend.apply(caller, &Fop::SetAttr { gfid, set: SetAttr { mode: Some(mode & !SET_GID), ..SetAttr::default() } }, owner).map(drop)
+        self.backend
+            .apply(caller, &Fop::SetAttr { gfid, set: SetAttr { mode: Some(mode & !SET_GID), ..SetAttr::default() } }, owner)
+            .map(drop)
     }
 
     /// Runs `apply` if `asker` may make the change. `apply` must send its second argument as the payload: see [`ExpectedOwner`].

@@ -117,7 +117,11 @@ impl Mount {
         edge.files.handles.restore(saved)?;
         edge.dirs.restore(saved)?;
         edge.files.locks.restore(saved)?;
-        edge.files.handles.all().iter().for_each(|handle| edge.cache.content.files.opened(handle.ino, Some((0, handle.opener)), handle.maps));
+        edge.files
+            .handles
+            .all()
+            .iter()
+            .for_each(|handle| edge.cache.content.files.opened(handle.ino, Some((0, handle.opener)), handle.maps));
         edge.cache.timeouts.inherit(std::time::Instant::now());
         edge.cache.start(&*edge.backend.volume, &device, settings.number)?;
         let handover = saved.single(PARKED)?;

@@ -4,8 +4,8 @@
 //! The words are GlusterFS's. Both types are encoded with postcard (FORMAT.md, "brick protocol"): new
 //! variants go to the end.
 
-use crate::internal::inspect::Inspect;
 use crate::internal::effects::{Effects, NameChange, Named};
+use crate::internal::inspect::Inspect;
 use crate::locks::Lock;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -33,7 +33,7 @@ mod support;
 
 pub use brickraft_vocabulary::volume::{Through, Volume};
 pub use config::client_options::ClientOptions;
-pub use config::{buckets as placement, check, options, record};
+pub use config::{buckets as placement, check_record as check, options, record};
 #[doc(hidden)]
 pub use jobs::compare;
 pub use jobs::{apply, maintenance, rebalance};

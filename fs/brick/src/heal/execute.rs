@@ -10,7 +10,7 @@ use super::store::{HealStore, Reader};
 use brickraft_copy::content::UNREADABLE;
 use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::{Errno, FileKind, FopResult, Gfid, Reply};
-use brickraft_vocabulary::inspection::{Inspection};
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::internal::inspect::Inspect;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;

@@ -4,26 +4,53 @@
 /// For [`BrickStore::query`](super::BrickStore::query).
 macro_rules! queries {
     () => {
-        Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Open { .. } | Fop::Release { .. } | Fop::ReadLink { .. }
-            | Fop::ReadDir { .. } | Fop::StatFs | Fop::GetXattr { .. } | Fop::ListXattr { .. } | Fop::Lseek { .. }
-            | Fop::Objects { .. } | Fop::Inspect { .. }
+        Fop::Lookup { .. }
+            | Fop::GetAttr { .. }
+            | Fop::Open { .. }
+            | Fop::Release { .. }
+            | Fop::ReadLink { .. }
+            | Fop::ReadDir { .. }
+            | Fop::StatFs
+            | Fop::GetXattr { .. }
+            | Fop::ListXattr { .. }
+            | Fop::Lseek { .. }
+            | Fop::Objects { .. }
+            | Fop::Inspect { .. }
     };
 }
 
 /// For [`BrickStore::apply`](super::BrickStore::apply).
 macro_rules! changes {
     () => {
-        Fop::Create { .. } | Fop::MkNod { .. } | Fop::MkDir { .. } | Fop::Symlink { .. } | Fop::Point { .. }
-            | Fop::Link { .. } | Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. } | Fop::Rename { .. }
-            | Fop::SetAttr { .. } | Fop::Fallocate { .. } | Fop::SetXattr { .. } | Fop::RemoveXattr { .. }
+        Fop::Create { .. }
+            | Fop::MkNod { .. }
+            | Fop::MkDir { .. }
+            | Fop::Symlink { .. }
+            | Fop::Point { .. }
+            | Fop::Link { .. }
+            | Fop::Unlink { .. }
+            | Fop::RmDir { .. }
+            | Fop::Leave { .. }
+            | Fop::Rename { .. }
+            | Fop::SetAttr { .. }
+            | Fop::Fallocate { .. }
+            | Fop::SetXattr { .. }
+            | Fop::RemoveXattr { .. }
     };
 }
 
 /// Asynchronous I/O, and what the primary answers or translates.
 macro_rules! others {
     () => {
-        Fop::Read { .. } | Fop::Write { .. } | Fop::Append { .. } | Fop::Fsync { .. } | Fop::Lock { .. }
-            | Fop::KeepLocks { .. } | Fop::Changes { .. } | Fop::Stripe { .. } | Fop::Project { .. }
+        Fop::Read { .. }
+            | Fop::Write { .. }
+            | Fop::Append { .. }
+            | Fop::Fsync { .. }
+            | Fop::Lock { .. }
+            | Fop::KeepLocks { .. }
+            | Fop::Changes { .. }
+            | Fop::Stripe { .. }
+            | Fop::Project { .. }
     };
 }
 

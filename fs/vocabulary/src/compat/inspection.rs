@@ -53,7 +53,13 @@ mod tests {
 
     #[test]
     fn each_query_has_the_encoding_of_the_releases() {
-        let newer = [(Inspect::Signature, 0), (Inspect::ReportMismatch, 1), (Inspect::Orphans, 30), (Inspect::BucketSizes, 31), (Inspect::Snapshots, 40)];
+        let newer = [
+            (Inspect::Signature, 0),
+            (Inspect::ReportMismatch, 1),
+            (Inspect::Orphans, 30),
+            (Inspect::BucketSizes, 31),
+            (Inspect::Snapshots, 40),
+        ];
         let older = [
             (Inspect::Stat, Inspection::Stat),
             (Inspect::Xattrs, Inspection::Xattrs),

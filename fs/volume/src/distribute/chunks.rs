@@ -6,7 +6,7 @@
 mod reclaim;
 
 use super::BACKGROUND;
-use super::locks::Locks;
+use super::lock_migration::Locks;
 use super::placement::Placement;
 use super::placement::capacity::Capacity;
 use super::routing::Router;
@@ -181,7 +181,7 @@ impl<V: Translator> Chunks<V> {
     }
 
     /// The striped files among these, also those with a damaged layout.
-    pub(super) fn striped_among(&self, caller: &Caller, files: Vec<Gfid>) -> Result<Vec<Gfid>, Errno> {
+    pub(crate) fn striped_among(&self, caller: &Caller, files: Vec<Gfid>) -> Result<Vec<Gfid>, Errno> {
         let heads = self.router.send_each(caller, files.iter().map(|&gfid| (gfid, (StripeOp::Get.on(gfid), UNCACHED))).collect());
         let mut striped = Vec::new();
         for (file, head) in files.into_iter().zip(heads) {

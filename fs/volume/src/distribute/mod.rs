@@ -14,19 +14,16 @@
 //! [`Chunks`], [`Pointers`], [`Transactions`] and [`Namespace`]. The exception is that resolving an intent may look up or create a name.
 
 mod backoff;
-mod check;
-mod chunks;
+pub(crate) mod chunks;
 pub(crate) mod clients;
-mod locate;
-mod locks;
-mod namespace;
+mod lock_migration;
+pub(crate) mod namespace;
 mod placement;
-mod pointers;
+pub(crate) mod pointers;
 pub(crate) mod put_aside;
-pub(crate) mod relabel;
 pub(crate) mod replay;
-mod routing;
-mod stream;
+pub(crate) mod routing;
+pub(crate) mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transactions;
@@ -47,7 +44,7 @@ use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
 pub(crate) use chunks::Chunks;
-use locks::Locks;
+use lock_migration::Locks;
 use namespace::Namespace;
 use namespace::create::in_bucket;
 use placement::Placement;
@@ -75,9 +72,9 @@ pub(super) struct Distribute<V> {
     capacity: Arc<Capacity<V>>,
     pub(crate) placement: Arc<Placement<V>>,
     pub(crate) chunks: Arc<Chunks<V>>,
-    pointers: Arc<Pointers<V>>,
+    pub(crate) pointers: Arc<Pointers<V>>,
     pub(crate) transactions: Arc<Transactions<V>>,
-    namespace: Arc<Namespace<V>>,
+    pub(crate) namespace: Arc<Namespace<V>>,
 }
 
 impl<V> std::fmt::Debug for Distribute<V> {

@@ -6,7 +6,7 @@ use brickraft_vocabulary::listing::Cursor;
 use brickraft_vocabulary::translator::Translator;
 
 /// As [`brickraft_vocabulary::listing::pages_as`], but it remembers no names. So it fails with `EAGAIN` if another brick takes over.
-pub(super) fn stream<T: Translator + ?Sized>(
+pub(crate) fn stream<T: Translator + ?Sized>(
     volume: &T,
     caller: &Caller,
     dir: Gfid,

@@ -1,6 +1,7 @@
 //! A server's own client of a volume. It finishes the operations that mounts have abandoned, labels projects, and runs `volume check`.
 
-use crate::config::check::{Findings, GroupCheck};
+use super::{check, locate, relabel};
+use crate::config::check_record::{Findings, GroupCheck};
 use crate::config::client_options::ClientOptions;
 use crate::distribute::{BACKGROUND, Distribute};
 use crate::group::GroupClient;
@@ -18,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use crate::distribute::relabel::{LabelCursor, Labelling, Walked};
+pub use super::relabel::{LabelCursor, Labelling, Walked};
 
 /// The longest pause of throttled background work.
 pub const REST_MAX: Duration = Duration::from_millis(500);
@@ -76,7 +77,7 @@ impl Maintenance {
     /// # Errors
     /// A group did not answer; `EINTR` if `go_on` said no.
     pub fn locate(&self, objects: &[Gfid], go_on: &dyn Fn() -> bool) -> Result<BTreeMap<Gfid, String>, Errno> {
-        self.groups.locate(objects, &self.throttled(go_on))
+        locate::locate(&self.groups, objects, &self.throttled(go_on))
     }
 
     /// Whether an object's group says that it does not exist.
@@ -105,7 +106,7 @@ impl Maintenance {
     /// # Errors
     /// As [`Maintenance::relabel`]. Continue with a new [`Labelling`] from the last cursor then.
     pub fn relabel_leg(&self, projects: &Projects, labelling: &mut Labelling, go_on: &dyn Fn() -> bool) -> Result<Walked, Errno> {
-        self.groups.relabel_leg(projects, labelling, &self.throttled(go_on))
+        relabel::relabel_leg(&self.groups, projects, labelling, &self.throttled(go_on))
     }
 
     /// Checks the volume for as long as `go_on` says so.
@@ -113,7 +114,7 @@ impl Maintenance {
     /// # Errors
     /// A group did not answer, or refused a repair.
     pub fn check(&self, repair: bool, go_on: &dyn Fn() -> bool) -> Result<Findings, Errno> {
-        self.groups.check(repair, go_on)
+        check::check(&self.groups, repair, go_on)
     }
 
     /// One leg of the check of one group. Returns its next state.
@@ -121,7 +122,7 @@ impl Maintenance {
     /// # Errors
     /// As [`Maintenance::check`].
     pub fn check_leg(&self, group: usize, from: &GroupCheck, repair: bool, go_on: &dyn Fn() -> bool) -> Result<GroupCheck, Errno> {
-        self.groups.check_leg(group, from, repair, &self.throttled(go_on))
+        check::check_leg(&self.groups, group, from, repair, &self.throttled(go_on))
     }
 
     /// Makes a walk pause after each page, as `cluster.rebal-throttle` says, so that it leaves the disks to the mounts.

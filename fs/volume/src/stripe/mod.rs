@@ -18,13 +18,13 @@ mod sync;
 mod usage;
 mod write;
 
-use brickraft_vocabulary::internal::effects::{Change, Effects, Query};
 use crate::cache::writeback::last_outcome;
 use crate::distribute::Distribute;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, XATTR_FENCE};
+use brickraft_vocabulary::internal::effects::{Change, Effects, Query};
 use brickraft_vocabulary::lru::Lru;
 use brickraft_vocabulary::quota::growth;
 use brickraft_vocabulary::steps::{Outcome, Step, without_set_id};

@@ -7,7 +7,6 @@
 //!
 //! The mover and appliers copy heads as they are, and are exempt.
 
-use brickraft_vocabulary::internal::effects::Change;
 use super::fence::is_applier;
 use super::projects::space::{allocated, end_of_zeros};
 use super::{Admission, Event, Guard};
@@ -20,6 +19,7 @@ use brickraft_vocabulary::fop::{
     Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, FopResult, Gfid, Reply, SEEK_DATA, SetAttr,
 };
 use brickraft_vocabulary::intent::UNCACHED;
+use brickraft_vocabulary::internal::effects::Change;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::XATTR_LABEL;
 use brickraft_vocabulary::snapshot::layout::retired_dir;

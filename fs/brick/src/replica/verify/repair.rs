@@ -2,7 +2,6 @@
 //!
 //! Damage is left to an [`Arbitration`] among all copies. What a failed operation has left is undone from the primary's copy.
 
-use brickraft_vocabulary::internal::effects::Change;
 use super::arbitration::{Arbitration, Outcome};
 use super::confirm::{Confirmer, Purpose, agree};
 use super::undecided::Undecided;
@@ -14,6 +13,7 @@ use crate::replica::{BrickId, ClientRequest, Cx, LocalCopy, ReplicaError};
 use crate::touches::named_objects;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FileKind, Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::internal::effects::Change;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Most repairs that wait.
@@ -200,7 +200,9 @@ impl Repairs {
         let data = op.fop().and_then(|fop| match fop.effects().change()?.1 {
             Change::Xattr(_, Some(_)) | Change::Allocate { mode: 0 | FALLOC_KEEP_SIZE, .. } => Some(NO_DATA),
             change @ (Change::Write(_) | Change::Allocate { .. }) => change.range(op.payload.len() as u64),
-            Change::Append | Change::Attributes(_) | Change::Resize(..) | Change::Xattr(_, None) | Change::Layout(_) | Change::Project => None,
+            Change::Append | Change::Attributes(_) | Change::Resize(..) | Change::Xattr(_, None) | Change::Layout(_) | Change::Project => {
+                None
+            }
         });
         let probe = Fop::GetAttr { gfid };
         for peer in cx.others() {

@@ -34,9 +34,9 @@ pub use plain::{PlainBrick, gfid_of, pointer_of};
 #[cfg(test)]
 pub(crate) use {sys::crash, tests::open};
 
-use crate::store::dispatch::{others, queries};
 use crate::heal::HealStore;
 use crate::store::above::{ABOVE, above};
+use crate::store::dispatch::{others, queries};
 use crate::store::objects::objects;
 use crate::store::{Access, BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, StoreError};
 use crate::touches::{Touch, named_objects, touches};

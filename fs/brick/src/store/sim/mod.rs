@@ -11,8 +11,8 @@ mod power;
 mod sums;
 mod tree;
 
-use crate::store::dispatch::{changes, others, queries};
 use crate::store::above::{ABOVE, above};
+use crate::store::dispatch::{changes, others, queries};
 use crate::store::objects::objects;
 use crate::store::watch::Watched;
 use crate::store::{Access, BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, StoreError, bits, check};

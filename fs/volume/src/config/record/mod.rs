@@ -7,7 +7,7 @@ pub use geo::{GEO_KEY, GeoState};
 pub use level::LEVEL_KEY;
 
 use crate::config::buckets::BUCKETS;
-use crate::config::check::Check;
+use crate::config::check_record::Check;
 pub use crate::config::rebalance::Rebalance;
 use brickraft_vocabulary::fop::Bucket;
 use brickraft_vocabulary::group::{BrickId, GroupConfig};

@@ -7,7 +7,7 @@ mod remove;
 mod rename;
 
 use super::CHANGED;
-use super::locks::Locks;
+use super::lock_migration::Locks;
 use super::placement::Placement;
 use super::placement::capacity::Capacity;
 use super::pointers::{At, Entry, Named, Pointers};
@@ -55,7 +55,7 @@ impl<V: Translator> Namespace<V> {
     }
 
     /// The same for a name that may be free.
-    pub(super) fn look_for(&self, caller: &Caller, at: At<'_>) -> Result<Option<Named>, Errno> {
+    pub(crate) fn look_for(&self, caller: &Caller, at: At<'_>) -> Result<Option<Named>, Errno> {
         if_any(self.look(caller, at))
     }
 }

@@ -2,7 +2,7 @@
 //! mounts of 0.2.0 leave them in the middle of a rename. Whoever looks such a name up mends it.
 
 use super::{At, Pointer, Pointers};
-use crate::distribute::locks::Locks;
+use crate::distribute::lock_migration::Locks;
 use crate::distribute::routing::requests::sync;
 use crate::distribute::unexpected;
 use brickraft_driver::thread;

@@ -2,7 +2,7 @@
 
 mod mend;
 
-use super::locks::Locks;
+use super::lock_migration::Locks;
 use super::routing::Router;
 use super::unexpected;
 use brickraft_vocabulary::caller::Caller;
@@ -21,8 +21,8 @@ const DEPTH_MAX: usize = 65_536;
 /// A name in a directory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct At<'a> {
-    pub(super) parent: Gfid,
-    pub(super) name: &'a Bytes,
+    pub(crate) parent: Gfid,
+    pub(crate) name: &'a Bytes,
 }
 
 impl At<'_> {
@@ -31,7 +31,7 @@ impl At<'_> {
     }
 
     /// Removes the name if it still is that of `gfid`.
-    pub(super) fn leave(self, gfid: Gfid) -> Fop {
+    pub(crate) fn leave(self, gfid: Gfid) -> Fop {
         Fop::Leave { parent: self.parent, name: self.name.clone(), gfid }
     }
 }
@@ -39,7 +39,7 @@ impl At<'_> {
 /// What a name stands for.
 #[derive(Clone, Debug)]
 pub(crate) struct Named {
-    pub(super) attr: Attr,
+    pub(crate) attr: Attr,
     /// The name's own gfid, if it is a pointer.
     pub(super) pointer: Option<Gfid>,
 }
@@ -53,9 +53,9 @@ impl Named {
 /// What a pointer says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pointer {
-    pub(super) own: Gfid,
-    pub(super) to: Gfid,
-    pub(super) kind: FileKind,
+    pub(crate) own: Gfid,
+    pub(crate) to: Gfid,
+    pub(crate) kind: FileKind,
 }
 
 impl Pointer {
@@ -101,7 +101,7 @@ impl<V: Translator> Pointers<V> {
         Self { lockers: AtomicU64::default(), router, locks }
     }
 
-    pub(super) fn entry(&self, caller: &Caller, at: At<'_>) -> Result<Entry, Errno> {
+    pub(crate) fn entry(&self, caller: &Caller, at: At<'_>) -> Result<Entry, Errno> {
         let fop = Fop::Lookup { parent: at.parent, name: at.name.clone() };
         match self.router.ask(caller, at.parent, &fop)? {
             Reply::Attr(attr) => Ok(Entry::Here(attr)),
@@ -111,7 +111,7 @@ impl<V: Translator> Pointers<V> {
     }
 
     /// The object that a pointer in `parent` points to; `ENOENT` when its home does not agree.
-    pub(super) fn stands(&self, caller: &Caller, pointer: Pointer, parent: Gfid) -> Result<Attr, Errno> {
+    pub(crate) fn stands(&self, caller: &Caller, pointer: Pointer, parent: Gfid) -> Result<Attr, Errno> {
         self.router.ask_attr(caller, pointer.to, &Fop::Lookup { parent: Gfid::FAR, name: pointer.stand(parent) })
     }
 
@@ -137,7 +137,7 @@ impl<V: Translator> Pointers<V> {
     }
 
     /// Those of the objects that look like pointers. A user's symbolic link can too, so a suspect is looked up by its name later.
-    pub(super) fn pointers_among(&self, caller: &Caller, objects: &[(Gfid, FileKind, bool)]) -> Result<Vec<Pointer>, Errno> {
+    pub(crate) fn pointers_among(&self, caller: &Caller, objects: &[(Gfid, FileKind, bool)]) -> Result<Vec<Pointer>, Errno> {
         let links: Vec<Gfid> = objects.iter().filter(|(_, kind, _)| *kind == FileKind::Symlink).map(|(gfid, ..)| *gfid).collect();
         let texts = self.router.send_each(caller, links.iter().map(|&gfid| (gfid, (Fop::ReadLink { gfid }, UNCACHED))).collect());
         let mut pointers = Vec::new();
@@ -153,7 +153,7 @@ impl<V: Translator> Pointers<V> {
     }
 
     /// Whether a pointer leads to the name `link` in `FAR`.
-    pub(super) fn has_pointer(&self, caller: &Caller, link: &Bytes, kind: FileKind) -> Result<bool, Errno> {
+    pub(crate) fn has_pointer(&self, caller: &Caller, link: &Bytes, kind: FileKind) -> Result<bool, Errno> {
         let Some((object, by)) = parse_far_name(link) else { return Ok(false) };
         // A pointer keeps its gfid when it is renamed within its bucket, whereas a listing could miss it.
         if kind != FileKind::Dir {

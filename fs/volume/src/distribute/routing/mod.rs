@@ -4,7 +4,7 @@ mod freed;
 pub(super) mod map;
 mod opened;
 mod projects;
-pub(super) mod requests;
+pub(crate) mod requests;
 mod snapshots;
 
 use super::backoff::Backoff;
@@ -40,7 +40,7 @@ pub(crate) struct Router<V> {
 }
 
 impl<V> Router<V> {
-    pub(super) fn known(&self) -> RwLockReadGuard<'_, Known> {
+    pub(crate) fn known(&self) -> RwLockReadGuard<'_, Known> {
         self.map.known()
     }
 }

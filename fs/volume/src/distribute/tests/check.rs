@@ -2,7 +2,8 @@
 
 use super::groups::{Life, Mount, Servers};
 use super::tree::{Op, act, dump, walk};
-use crate::config::check::{Findings, GroupCheck, Stage};
+use crate::config::check_record::{Findings, GroupCheck, Stage};
+use crate::jobs::check;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::volume::Volume;
@@ -30,7 +31,7 @@ fn each_kind_of_fault_is_found_and_repaired_without_losing_content() {
     ];
     setup.iter().for_each(|op| act(&servers.mount().volume, op).expect("done"));
     let mount = servers.mount();
-    let check = |repair| mount.volume.check(repair, &|| true).expect("checked");
+    let check = |repair| check::check(&mount.volume, repair, &|| true).expect("checked");
     assert_eq!(check(true), Findings::default());
     let [orphan, gone] = ["/orphan", "/gone"].map(|path| walk(&mount.volume, path).expect("there").gfid);
     lose(&servers, &mount, Gfid::ROOT, Gfid::ROOT, "orphan".into());
@@ -63,7 +64,7 @@ fn a_check_that_restarts_after_each_leg_counts_each_fault_once() {
     let (mut parts, mut legs) = (<[GroupCheck; 3]>::default(), 0);
     for (group, part) in parts.iter_mut().enumerate() {
         while part.stage != Stage::Done {
-            let next = servers.mount().volume.check_leg(group, part, false, &|| true).expect("checked");
+            let next = check::check_leg(&servers.mount().volume, group, part, false, &|| true).expect("checked");
             *part = serde_json::from_value(serde_json::to_value(next).expect("plain data")).expect("a state");
             legs += 1;
         }

@@ -4,7 +4,8 @@
 use super::groups::{Life, Servers};
 use super::model::check_far;
 use super::tree::{Dump, Op, act, dump, random_op, walk};
-use crate::config::check::Findings;
+use crate::config::check_record::Findings;
+use crate::jobs::check;
 use crate::support::soak::scaled;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
@@ -54,7 +55,7 @@ fn run(seed: u64, groups: usize) -> usize {
             cut.resolve_intents();
             let next = cut.mount();
             let found = dump(&next.volume);
-            assert_eq!(next.volume.check(false, &|| true), Ok(Findings::default()), "{context}");
+            assert_eq!(check::check(&next.volume, false, &|| true), Ok(Findings::default()), "{context}");
             assert!(possible[usize::from(result.is_ok() && !power_cut)..].contains(&found), "{context}: {found:#?}");
             finished += usize::from(result.is_err() && found != possible[0]);
             check_far(&cut, &next.volume);
@@ -84,7 +85,7 @@ fn a_directory_whose_removal_a_power_cut_undoes_has_its_name_back() {
         servers.resolve_intents();
         let next = servers.mount();
         let found = dump(&next.volume);
-        assert_eq!(next.volume.check(false, &|| true), Ok(Findings::default()), "seed {seed}");
+        assert_eq!(check::check(&next.volume, false, &|| true), Ok(Findings::default()), "seed {seed}");
         if home != next.volume.router.home(Gfid::ROOT) {
             assert!(found.is_empty() || found == before, "seed {seed}: {found:#?}");
             assert_eq!(is_told, seed % 2 == 1 && !found.is_empty(), "seed {seed}");

@@ -3,6 +3,7 @@
 use super::groups::Servers;
 use super::tree::{Op, act, walk};
 use crate::jobs::maintenance::{LabelCursor, Labelling};
+use crate::jobs::relabel;
 use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects};
 
 #[test]
@@ -26,7 +27,7 @@ fn a_walk_that_restarts_after_each_leg_visits_each_object_once() {
                 let stored = serde_json::to_value(labelling.cursor()).expect("plain data");
                 labelling = Labelling::new(top, serde_json::from_value(stored).expect("a cursor"));
             }
-            changed += servers.mount().volume.relabel_leg(&projects, &mut labelling, &|| true).expect("labelled").changed;
+            changed += relabel::relabel_leg(&servers.mount().volume, &projects, &mut labelling, &|| true).expect("labelled").changed;
             shares.push(labelling.cursor().estimate.share());
         }
         assert!(shares.len() > 5 && shares.is_sorted(), "{shares:?}");

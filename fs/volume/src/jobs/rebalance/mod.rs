@@ -60,7 +60,7 @@ use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::{GATE, Gate, SPANS_MAX, Span, next_name};
-use brickraft_vocabulary::inspection::{BucketSizes};
+use brickraft_vocabulary::inspection::BucketSizes;
 use brickraft_vocabulary::internal::inspect::Inspect;
 use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::translator::Translator;
@@ -341,13 +341,12 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
 
     /// Adds what a group holds to the bytes of each bucket. It visits only the buckets that the primary has not counted.
     fn weigh(&self, group: &V, bytes: &mut [u64]) -> Result<(), Trouble> {
-        let (sizes, uncounted): BucketSizes =
-            match group.call_as(&Caller::process(), &Inspect::BucketSizes.on(Gfid::FAR), &[]) {
-                Ok((Reply::Data(answer), _)) => postcard::from_bytes(&answer).map_err(|_| Errno::EIO)?,
-                // Servers of earlier releases keep no sizes.
-                Ok(_) | Err(Errno::EINVAL | Errno::ENOSYS) => (Vec::new(), vec![(0, u16::MAX)]),
-                Err(e) => return Err(e.into()),
-            };
+        let (sizes, uncounted): BucketSizes = match group.call_as(&Caller::process(), &Inspect::BucketSizes.on(Gfid::FAR), &[]) {
+            Ok((Reply::Data(answer), _)) => postcard::from_bytes(&answer).map_err(|_| Errno::EIO)?,
+            // Servers of earlier releases keep no sizes.
+            Ok(_) | Err(Errno::EINVAL | Errno::ENOSYS) => (Vec::new(), vec![(0, u16::MAX)]),
+            Err(e) => return Err(e.into()),
+        };
         sizes.into_iter().for_each(|(bucket, size)| bytes[usize::from(bucket.0)] += size);
         let mut began = driver::now();
         for page in uncounted.into_iter().flat_map(|(first, last)| object_pages(group, Span { first, last })) {

@@ -9,6 +9,7 @@ use crate::distribute::intents_directory;
 use crate::distribute::tests::groups::{Client, Life, Mount, Servers};
 use crate::distribute::tests::model::check_far;
 use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
+use crate::jobs::check;
 use crate::support::soak::{scaled, stride};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
@@ -303,7 +304,7 @@ fn lanes_run_in_parallel_and_are_taken_over_when_their_servers_die() {
         assert_eq!((most, held(&servers, 0), held(&servers, 1)), (2, 0, 0), "seed {seed}");
         let mount = servers.mount();
         assert_eq!(dump(&mount.volume), dump(&model.single()), "seed {seed}");
-        assert_eq!(mount.volume.check(false, &|| true), Ok(crate::config::check::Findings::default()), "seed {seed}");
+        assert_eq!(check::check(&mount.volume, false, &|| true), Ok(crate::config::check_record::Findings::default()), "seed {seed}");
     }
 }
 

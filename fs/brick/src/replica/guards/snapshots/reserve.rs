@@ -1,10 +1,10 @@
 //! Deleting a file saves a version, and deleting a snapshot merges versions. Both need space, so writes may not take the last of it.
 
-use brickraft_vocabulary::internal::effects::Change;
 use super::{FOR_TRIM, is_own};
 use crate::replica::guards::{fence::is_applier, projects::space::allocated_bytes};
 use crate::replica::{ClientRequest, Cx};
 use brickraft_vocabulary::fop::{Errno, FALLOC_PUNCH_HOLE, Fop, Reply, StatFs};
+use brickraft_vocabulary::internal::effects::Change;
 use brickraft_vocabulary::snapshot::layout::is_hidden;
 
 /// The reserve is one part in so many of the disk's blocks and inodes, up to the two limits.

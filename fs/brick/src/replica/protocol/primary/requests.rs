@@ -19,7 +19,7 @@ use crate::touches::{is_change, named_objects};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::gate::MOVER_TIME;
-use brickraft_vocabulary::inspection::{Inspection};
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::internal::inspect::Inspect;
 use bytes::Bytes;
 

@@ -1,12 +1,12 @@
 //! Lookups, listings and the other operations that only read metadata.
 
-use crate::store::dispatch::{changes, others};
 use super::index::{Index, Obj, leaf_path};
 use super::pointer::pointer_at;
 use super::{entry, far};
 use crate::hints::for_each_subdir;
 use crate::store::dir::seal::{check_lookup, sealer::entry_hash};
 use crate::store::dir::sys::{self, At, Res};
+use crate::store::dispatch::{changes, others};
 use crate::store::{bits, check};
 use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::{DirEntry, Errno, Fop, FopResult, Gfid, Reply, SEEK_DATA, SEEK_HOLE, StatFs};

@@ -6,14 +6,14 @@
 mod scan;
 mod stripes;
 
-use super::Distribute;
-use super::chunks::Chunks;
-use super::namespace::Namespace;
-use super::pointers::{At, Entry, Pointer, Pointers};
-use super::routing::Router;
-use super::routing::requests::sync;
-use super::stream::stream;
-use crate::config::check::{Findings, GroupCheck, Stage};
+use crate::config::check_record::{Findings, GroupCheck, Stage};
+use crate::distribute::Distribute;
+use crate::distribute::chunks::Chunks;
+use crate::distribute::namespace::Namespace;
+use crate::distribute::pointers::{At, Entry, Pointer, Pointers};
+use crate::distribute::routing::Router;
+use crate::distribute::routing::requests::sync;
+use crate::distribute::stream::stream;
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply, SetAttr, if_any};
@@ -42,31 +42,35 @@ struct Suspects {
     leftovers: Vec<Gfid>,
 }
 
-impl<V: Translator> Distribute<V> {
-    /// `repair`: removes names and links that lead nowhere, and gives names to objects that have none. `go_on` can end it with `EINTR`.
-    pub(crate) fn check(&self, repair: bool, go_on: &dyn Fn() -> bool) -> Result<Findings, Errno> {
-        let mut parts: Vec<_> = self.router.known().groups.iter().map(|group| (*group, GroupCheck::default())).collect();
-        while let Some((group, part)) = parts.iter_mut().filter(|(_, part)| part.stage != Stage::Done).min_by_key(|(_, part)| part.stage) {
-            *part = self.check_leg(*group, part, repair, go_on)?;
-        }
-        Ok(parts.into_iter().map(|(_, part)| part.findings).sum())
+/// `repair`: removes names and links that lead nowhere, and gives names to objects that have none. `go_on` can end it with `EINTR`.
+pub(crate) fn check<V: Translator>(groups: &Distribute<V>, repair: bool, go_on: &dyn Fn() -> bool) -> Result<Findings, Errno> {
+    let mut parts: Vec<_> = groups.router.known().groups.iter().map(|group| (*group, GroupCheck::default())).collect();
+    while let Some((group, part)) = parts.iter_mut().filter(|(_, part)| part.stage != Stage::Done).min_by_key(|(_, part)| part.stage) {
+        *part = check_leg(groups, *group, part, repair, go_on)?;
     }
+    Ok(parts.into_iter().map(|(_, part)| part.findings).sum())
+}
 
-    /// Continues the check of one group, and returns its next state. Only one group at a time may repair its [`Stage::Links`].
-    pub(crate) fn check_leg(&self, group: usize, from: &GroupCheck, repair: bool, go_on: &dyn Fn() -> bool) -> Result<GroupCheck, Errno> {
-        let Self { router, chunks, pointers, namespace, .. } = self;
-        let mut checker = Checker { router, chunks, pointers, namespace, group, repair, go_on, findings: from.findings.clone() };
-        let (caller, mut walker, began) = (&Caller::process(), from.walker, brickraft_driver::now());
-        let stage = match from.stage {
-            Stage::Objects => {
-                checker.scan_objects(caller, &mut walker).map(|()| if walker.is_done() { Stage::Links } else { Stage::Objects })?
-            }
-            Stage::Links => checker.scan_links(caller).and_then(|()| checker.confirm_links(caller)).map(|()| Stage::Done)?,
-            Stage::Done => Stage::Done,
-        };
-        walker.elapsed += brickraft_driver::since(began);
-        Ok(GroupCheck { stage, findings: checker.findings, walker })
-    }
+/// Continues the check of one group, and returns its next state. Only one group at a time may repair its [`Stage::Links`].
+pub(crate) fn check_leg<V: Translator>(
+    groups: &Distribute<V>,
+    group: usize,
+    from: &GroupCheck,
+    repair: bool,
+    go_on: &dyn Fn() -> bool,
+) -> Result<GroupCheck, Errno> {
+    let Distribute { router, chunks, pointers, namespace, .. } = groups;
+    let mut checker = Checker { router, chunks, pointers, namespace, group, repair, go_on, findings: from.findings.clone() };
+    let (caller, mut walker, began) = (&Caller::process(), from.walker, brickraft_driver::now());
+    let stage = match from.stage {
+        Stage::Objects => {
+            checker.scan_objects(caller, &mut walker).map(|()| if walker.is_done() { Stage::Links } else { Stage::Objects })?
+        }
+        Stage::Links => checker.scan_links(caller).and_then(|()| checker.confirm_links(caller)).map(|()| Stage::Done)?,
+        Stage::Done => Stage::Done,
+    };
+    walker.elapsed += brickraft_driver::since(began);
+    Ok(GroupCheck { stage, findings: checker.findings, walker })
 }
 
 /// One leg of the check of a group.

@@ -7,16 +7,16 @@
 //! It works in legs ([`brickraft_vocabulary::walk`]), but follows the tree, so that its cost is that of the project. It goes depth first
 //! and takes subdirectories in gfid order, so its cursor is a path that is valid on any brick.
 
-use super::Distribute;
-use super::pointers::At;
-use super::stream::stream;
+use crate::distribute::Distribute;
+use crate::distribute::pointers::At;
+use crate::distribute::stream::stream;
 use crate::support::parallel::in_parallel;
 use crate::support::timeouts::OPTIONAL;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply, if_any};
-use brickraft_vocabulary::inspection::{Orphans};
-use brickraft_vocabulary::internal::inspect::Inspect;
+use brickraft_vocabulary::inspection::Orphans;
 use brickraft_vocabulary::intent::UNCACHED;
+use brickraft_vocabulary::internal::inspect::Inspect;
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::project::{PATH_BYTES_MAX, Phase, ProjectId, ProjectOp, Projects};
 use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, HEAD_BYTES_MIN};
@@ -147,43 +147,46 @@ struct Walk<'a, V> {
     skipped: &'a mut Skipped,
 }
 
-impl<V: Translator> Distribute<V> {
-    /// Its changes are durable when it returns.
-    pub(crate) fn relabel_leg(&self, projects: &Projects, labelling: &mut Labelling, go_on: &dyn Fn() -> bool) -> Result<Walked, Errno> {
-        let (caller, began, Labelling { top, start, stack }) = (&Caller::process(), brickraft_driver::now(), labelling);
-        let (skipped, (unsynced, found)) = (&mut start.skipped, Default::default());
-        let mut walk = Walk { groups: self, caller, projects, go_on, objects: 0, unsynced, found, skipped };
-        if let Some(top) = top.take() {
-            let (dir, path) = projects.get(top).map_or((Gfid::ROOT, ""), |top| (top.dir, top.path.trim_end_matches('/')));
-            let project = lasting(projects, top);
-            if let Some(e) = walk.set_all(&[dir], project)? {
-                walk.skipped.add(project, path, &reason(e));
-            }
-            stack.push(walk.enter(dir, project, path.to_owned(), &mut start.path)?);
+/// Its changes are durable when it returns.
+pub(crate) fn relabel_leg<V: Translator>(
+    groups: &Distribute<V>,
+    projects: &Projects,
+    labelling: &mut Labelling,
+    go_on: &dyn Fn() -> bool,
+) -> Result<Walked, Errno> {
+    let (caller, began, Labelling { top, start, stack }) = (&Caller::process(), brickraft_driver::now(), labelling);
+    let (skipped, (unsynced, found)) = (&mut start.skipped, Default::default());
+    let mut walk = Walk { groups, caller, projects, go_on, objects: 0, unsynced, found, skipped };
+    if let Some(top) = top.take() {
+        let (dir, path) = projects.get(top).map_or((Gfid::ROOT, ""), |top| (top.dir, top.path.trim_end_matches('/')));
+        let project = lasting(projects, top);
+        if let Some(e) = walk.set_all(&[dir], project)? {
+            walk.skipped.add(project, path, &reason(e));
         }
-        while let Some(frame) = stack.last_mut().filter(|_| walk.objects < OBJECTS_MAX) {
-            if let Some((dir, name)) = frame.next.pop_first() {
-                frame.entered += 1;
-                let (project, path) = (projects.on(dir).unwrap_or(frame.project), join(&frame.path, &name));
-                stack.push(walk.enter(dir, project, path, &mut start.path)?);
-            } else if let Some(first) = frame.overflow.take() {
-                walk.list_again(frame, Some(first))?;
-            } else {
-                stack.pop();
-            }
-        }
-        if stack.is_empty() {
-            walk.orphans()?;
-        }
-        start.estimate.done += walk.objects;
-        start.estimate.elapsed += brickraft_driver::since(began);
-        // The journal keeps changes of attributes in order, so syncing the last one is enough if it still exists.
-        for gfid in walk.unsynced.into_values() {
-            let sync = |what, data_only| self.router.send(caller, gfid, (Fop::Fsync { gfid: what, data_only }, UNCACHED));
-            sync(gfid, false).or_else(|_| sync(Gfid::FAR, true))?;
-        }
-        Ok(walk.found)
+        stack.push(walk.enter(dir, project, path.to_owned(), &mut start.path)?);
     }
+    while let Some(frame) = stack.last_mut().filter(|_| walk.objects < OBJECTS_MAX) {
+        if let Some((dir, name)) = frame.next.pop_first() {
+            frame.entered += 1;
+            let (project, path) = (projects.on(dir).unwrap_or(frame.project), join(&frame.path, &name));
+            stack.push(walk.enter(dir, project, path, &mut start.path)?);
+        } else if let Some(first) = frame.overflow.take() {
+            walk.list_again(frame, Some(first))?;
+        } else {
+            stack.pop();
+        }
+    }
+    if stack.is_empty() {
+        walk.orphans()?;
+    }
+    start.estimate.done += walk.objects;
+    start.estimate.elapsed += brickraft_driver::since(began);
+    // The journal keeps changes of attributes in order, so syncing the last one is enough if it still exists.
+    for gfid in walk.unsynced.into_values() {
+        let sync = |what, data_only| groups.router.send(caller, gfid, (Fop::Fsync { gfid: what, data_only }, UNCACHED));
+        sync(gfid, false).or_else(|_| sync(Gfid::FAR, true))?;
+    }
+    Ok(walk.found)
 }
 
 fn is_dissolving(projects: &Projects, id: ProjectId) -> bool {

@@ -1,9 +1,9 @@
 //! The first look of `volume check`: lists a group, and asks in batches for the counterpart of each pointer and link.
 
-use super::super::pointers::Pointer;
-use super::super::routing::requests::is_unanswered;
-use super::super::stream::stream;
 use super::{Checker, Links, Suspects};
+use crate::distribute::pointers::Pointer;
+use crate::distribute::routing::requests::is_unanswered;
+use crate::distribute::stream::stream;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, FileKind, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::intent::UNCACHED;
