@@ -79,6 +79,8 @@ class Target:
             ("entry", "remove"): lambda: remove(path),
             ("entry", "flip"): lambda: path.rename(flipped_name(path)),
         }
+        if entry.is_directory and ".brickraft" in path.parent.parts and not entry.gfid:
+            found["kind", "swap"] = self.replace_by_link
         if self.former:
             found["entry", "revert"] = partial(path.rename, self.former)
         if len(self.links) > 1:
@@ -145,6 +147,12 @@ class Target:
         """The name gets an equal inode of its own."""
         remove(self.entry.path)
         create(self.entry)
+
+    def replace_by_link(self) -> None:
+        """The entry leads to another inode, and fsck has accepted that."""
+        remove(self.entry.path)
+        files = (name for names in self.all_links.values() for name in names if "far" in name.parts and not name.is_dir())
+        os.link(min(files), self.entry.path, follow_symlinks=False)
 
     def remove_tree(self) -> None:
         """One block has the inodes of a directory and of its files."""

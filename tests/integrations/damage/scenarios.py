@@ -69,7 +69,7 @@ class Scenario(NamedTuple):
         return ([PEER, VICTIM, third] if self.role == "secondary" else [VICTIM, PEER, third])[: self.copies]
 
     def admits(self, case: Case) -> bool:
-        if case.damage == "unreadable":
+        if case.damage == "unreadable" or case.part == "kind":
             # The image is changed while it is unmounted.
             return self.moment in ("stopped", "power-cut")
         if self.is_alone and self.moment in ("stopped", "power-cut") and case.part.endswith("inode") and case.damage == "revert":

@@ -10,7 +10,8 @@
 //!
 //! A journal tracks up to 100,000 objects, and a returning brick reports about 20,000 of its own. Beyond that, the buckets with the most
 //! changes are compared whole. If about 90,000 files are created while a bucket is compared, it is compared again, with more throttling.
-//! After a power cut, heals wait until the brick has searched its dirty buckets for half-created files; the last brick in sync serves meanwhile.
+//! After a power cut, heals wait until the brick has searched its dirty buckets for half-created files. The last brick in sync serves
+//! meanwhile.
 
 use super::full_heal::ResumePoint;
 use super::heal_session::{HealReply, HealSession, Heals};

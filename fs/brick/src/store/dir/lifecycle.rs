@@ -3,6 +3,7 @@
 use super::durability::bitmap::{self, Bitmap};
 use super::durability::{Durability, history, page_cache};
 use super::held::PERMANENT;
+use super::layout::{SUBDIRECTORIES, clear_misplaced};
 use super::namespace::far::{FAR_BYTES_MAX, Far, OVERFLOW};
 use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
 use super::seal::{note_new_far, reindex::rebuild_if_needed, reindex::restore_root};
@@ -18,9 +19,6 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-
-/// The directories under `.brickraft`.
-const SUBDIRECTORIES: [&str; 7] = ["index", "tmp", "orphans", "limbo", "lost", "swept", "far"];
 
 pub(super) fn private_name() -> &'static str {
     std::str::from_utf8(PRIVATE_DIR).expect("ASCII")
@@ -98,6 +96,7 @@ impl DirStore {
             e => StoreError::Io { path: private_path.clone(), doing: "lock the brick", source: e.into() },
         })?;
         let meta = own::read_meta(&private, &private_path)?.ok_or_else(|| StoreError::NotABrick { path: path.clone() })?;
+        clear_misplaced(&private, &path);
         let mut has_lost_far = false;
         for name in SUBDIRECTORIES {
             match sys::mkdir(&private, name.as_bytes()) {

@@ -10,6 +10,7 @@ mod data;
 mod durability;
 mod heal;
 mod held;
+mod layout;
 mod lifecycle;
 mod namespace;
 mod own;

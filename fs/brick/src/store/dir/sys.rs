@@ -366,6 +366,17 @@ pub(super) fn list_all(dir: &File) -> Res<Vec<Vec<u8>>> {
     entries(dir, 0, LIST_BYTES_MAX).map(|entry| Ok(entry?.name)).collect()
 }
 
+/// As [`list_all`], with whether each entry says that it is a directory. Some file systems never do.
+pub(super) fn names_with_kinds(dir: &File) -> Res<Vec<(Vec<u8>, bool)>> {
+    let mut all = Vec::new();
+    for entry in fs::Dir::read_from(dir).map_err(errno)? {
+        let entry = entry.map_err(errno)?;
+        let name = entry.file_name().to_bytes();
+        all.extend((!matches!(name, b"." | b"..")).then(|| (name.to_vec(), entry.file_type() == FileType::Directory)));
+    }
+    Ok(all)
+}
+
 /// Takes one error for an expected outcome, `None`.
 pub(super) fn except<T>(expected: Errno, result: Res<T>) -> Res<Option<T>> {
     result.map(Some).or_else(|e| if e == expected { Ok(None) } else { Err(e) })

@@ -7,6 +7,7 @@ use crate::store::dir::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Errno, RENAME_NOREPLACE};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 /// The file system's own directory, in a brick's root.
 pub const LOST_AND_FOUND: &str = "lost+found";
@@ -19,16 +20,21 @@ const SEARCHED_MAX: usize = 16;
 
 /// Moves what stands under a name to `lost`, if anything does.
 pub fn displace(index: &Index, dir: &File, path: &[u8]) -> Res<()> {
+    move_to_lost(index.private(), index.path(), dir, path)
+}
+
+/// The same for a brick that has no [`Index`] yet.
+pub fn move_to_lost(private: &File, brick: &Path, dir: &File, path: &[u8]) -> Res<()> {
     let Some(stat) = sys::stat_opt(dir, path)? else { return Ok(()) };
     let name = name_of(path);
     // Many files may have the same name, and few of them the same inode.
     for number in std::iter::once(0).chain(stat.st_ino..u64::MAX) {
         let to = [format!("lost/{number}-").as_bytes(), &name[..name.len().min(200)]].concat();
-        match sys::rename(dir, path, index.private(), &to, RENAME_NOREPLACE) {
+        match sys::rename(dir, path, private, &to, RENAME_NOREPLACE) {
             Err(Errno::EEXIST) => continue,
             moved => moved?,
         }
-        tracing::warn!(brick = %index.path().display(), to = ?String::from_utf8_lossy(&to), "set aside a file that is not part of the volume");
+        tracing::warn!(brick = %brick.display(), to = ?String::from_utf8_lossy(&to), "set aside a file that is not part of the volume");
         return Ok(());
     }
     Err(Errno::EEXIST)

@@ -146,6 +146,25 @@ fn a_listing_removes_an_index_entry_of_another_bucket_unless_it_is_the_only_one(
 
 #[test]
 #[ignore = "needs root"]
+fn a_file_in_the_place_of_one_of_the_bricks_directories_gives_way() {
+    let places = ["index/00/03", "index/00", "index", "tmp", "orphans", "limbo", "far", "sums", "sums/03", "held/permanent", "overflow/00"];
+    for (place, is_link) in places.into_iter().flat_map(|place| [(place, true), (place, false)]).chain([("lost", true)]) {
+        let mut b = sealed();
+        let (path, file) = (b.path().join(".brickraft").join(place), b.path().join("g"));
+        b.store = None;
+        std::fs::create_dir_all(&path).and_then(|()| std::fs::remove_dir_all(&path)).unwrap();
+        if is_link { std::fs::hard_link(&file, &path) } else { std::fs::write(&path, "only copy") }.unwrap();
+        b.reopen();
+        assert!(!path.is_file(), "{place}");
+        assert!(evidence(&mut b, Gfid::ROOT).is_verified() && evidence(&mut b, id(1)).is_verified(), "{place}");
+        assert_eq!([3, 4].map(|n| b.store().heal_stat(id(n)).map(|(attr, _)| attr.nlink)), [Ok(1); 2], "{place}");
+        let lost = std::fs::read_dir(b.path().join(".brickraft/lost")).unwrap().map(|entry| std::fs::read(entry.unwrap().path()).unwrap());
+        assert_eq!(lost.collect::<Vec<_>>(), Vec::from_iter((!is_link).then(|| b"only copy".to_vec())), "{place}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_copy_that_has_lost_a_write_stays_behind_through_later_changes() {
     let mut b = sealed();
     let apply = |b: &mut InDir, seq, key| {
