@@ -150,9 +150,10 @@ class Target:
 
     def replace_by_link(self) -> None:
         """The entry leads to another inode, and fsck has accepted that."""
+        objects = (name for names in self.all_links.values() if len(names) > 1 for name in names)
+        other = min(name for name in objects if not name.is_relative_to(self.entry.path))
         remove(self.entry.path)
-        files = (name for names in self.all_links.values() for name in names if "far" in name.parts and not name.is_dir())
-        os.link(min(files), self.entry.path, follow_symlinks=False)
+        os.link(other, self.entry.path, follow_symlinks=False)
 
     def remove_tree(self) -> None:
         """One block has the inodes of a directory and of its files."""

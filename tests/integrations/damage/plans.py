@@ -50,7 +50,7 @@ REPLAYS = {
     ("primary", "power-cut", "list", 3, 5): ["large sums/XX/it inode unreadable"],
     ("primary", "dirty", "read", 2, 5): ["snapshot far/ID.ID/1/top.names entry remove"],
     ("primary", "dirty", "change", 3, 5): ["brick index/XX entry flip"],
-    ("primary", "stopped", "read", 2, 5): ["brick far names zero", "brick sums/XX inode unreadable"],
+    ("primary", "stopped", "read", 2, 5): ["brick index* kind swap", "brick far names zero", "brick sums/XX inode unreadable"],
     ("primary", "power-cut", "read", 2, 5): ["brick far entry flip", "brick far/snapshots trusted.brickraft.gfid remove"],
     ("secondary", "clean", "change", 2, 5): ["directory it*"],
     ("secondary", "takeover", "list", 2, 5): ["snapshot far/ID.ID entry flip"],

@@ -69,7 +69,10 @@ class Scenario(NamedTuple):
         return ([PEER, VICTIM, third] if self.role == "secondary" else [VICTIM, PEER, third])[: self.copies]
 
     def admits(self, case: Case) -> bool:
-        if case.damage == "unreadable" or case.part == "kind":
+        if case.part == "kind" and self.moment not in ("stopped", "power-cut"):
+            # Only fsck leaves that.
+            return False
+        if case.damage == "unreadable":
             # The image is changed while it is unmounted.
             return self.moment in ("stopped", "power-cut")
         if self.is_alone and self.moment in ("stopped", "power-cut") and case.part.endswith("inode") and case.damage == "revert":
