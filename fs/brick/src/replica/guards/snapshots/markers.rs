@@ -17,8 +17,8 @@ pub struct Markers {
     kept: BTreeSet<Cut>,
     /// The same by the projects that they cover; `None`: all.
     by_project: BTreeSet<(Option<ProjectId>, Cut)>,
-    /// One of them could not be read.
-    has_unreadable: bool,
+    /// The links of the markers that could not be read. Without seals, nothing else shows that they are damaged.
+    unreadable: BTreeSet<Gfid>,
 }
 
 fn scopes(marker: &Marker) -> impl Iterator<Item = Option<ProjectId>> {
@@ -45,14 +45,15 @@ impl Markers {
         list_cuts(cx, MARKERS)?.into_iter().try_for_each(|cut| markers.reload(cx, cut)).map(|()| markers)
     }
 
-    /// The markers that contradict their seals, and their directory if it is lost, has wrong names, or has an unreadable marker.
+    /// The links that contradict their seals or checksums, and their directory if it is lost, has wrong names, or has an unreadable marker.
     pub(super) fn damaged(&self, cx: &mut Cx) -> Vec<Gfid> {
         if self.all.is_empty() && (cx.has_wrong_names(Gfid::FAR) || cx.store.heal_lost(MARKERS, false) == Ok(true)) {
             return vec![Gfid::FAR, MARKERS];
         }
         let has_wrong_names = cx.has_wrong_names(MARKERS) || (cx.lacks_seal(MARKERS) && has_nameless_marker(cx));
         let links = self.all.values().map(|(link, ..)| *link).filter(|link| cx.has_broken_seal(*link, false));
-        links.chain((has_wrong_names || self.has_unreadable).then_some(MARKERS)).collect()
+        let links: BTreeSet<_> = links.chain(self.unreadable.iter().copied()).collect();
+        links.into_iter().chain((has_wrong_names || !self.unreadable.is_empty()).then_some(MARKERS)).collect()
     }
 
     /// This disk has applied a change.
@@ -69,10 +70,12 @@ impl Markers {
         self.kept.remove(&cut);
         self.all.remove(&cut).iter().flat_map(|(.., old)| scopes(old)).for_each(|scope| _ = self.by_project.remove(&(scope, cut)));
         let Some(Reply::Attr(link)) = if_any(cx.store.query(&Fop::Lookup { parent: MARKERS, name: cut_name(cut) }))? else { return Ok(()) };
-        let value = record::read(|fop| cx.store.query(fop), MARKERS, &cut_name(cut));
+        let mut links = vec![link.gfid];
+        let query = |fop: &Fop| cx.store.query(fop).inspect(|reply| links.extend(reply.object()));
+        let value = record::read(query, MARKERS, &cut_name(cut));
         // Saving too much is safe, so a damaged marker covers the whole volume.
         let marker = value.ok().flatten().and_then(|value| postcard::from_bytes(&value).ok()).unwrap_or_else(|| {
-            self.has_unreadable = true;
+            self.unreadable.extend(links);
             cx.note_damage(format!("the marker of snapshot number {} is damaged", cut.0));
             Marker { name: format!("damaged-{}", cut.0), ..Marker::default() }
         });
