@@ -77,7 +77,7 @@ REPLAYS = {
     ("primary", "power-cut", "scrub", 2, 4): ["brick far/snapshots names zero"],
     ("primary", "stopped", "rebalance", 3, 4): ["brick index entry flip"],
     ("primary", "power-cut", "heal", 3, 4): ["brick far/snapshots trusted.brickraft.gfid truncate"],
-    ("primary", "stopped", "read", 2, 4): ["pointer it text flip"],
+    ("primary", "stopped", "read", 2, 4): ["pointer it text flip", "brick far/snapshots/1 text flip"],
     ("primary", "stopped", "scrub", 2, 4): ["striped it inode swap"],
     ("primary", "stopped", "read", 3, 4): ["pointer it text flip", "brick far/snapshots/1 text flip"],
     ("primary", "stopped", "rebalance", 1, 4): ["brick orphans inode unreadable", "brick far/snapshots inode unreadable"],

@@ -93,6 +93,11 @@ impl Observation {
         self.info.as_ref().is_some_and(|info| (info.attr.uid, info.attr.gid) == (POINTER_ID, POINTER_ID) && has_text(info))
     }
 
+    /// A symbolic link's text.
+    pub fn text(&self) -> Option<Bytes> {
+        self.info.as_ref()?.target.clone()
+    }
+
     /// Whether it is no directory, and its seal is not that of an object with this gfid, kind and link text.
     pub fn has_wrong_identity(&self) -> bool {
         !self.is(FileKind::Dir) && self.evidence.recorded().digests.is_some_and(|sealed| sealed.identity != self.evidence.digests.identity)

@@ -32,6 +32,20 @@ pub fn encode(name: &Bytes, value: &[u8]) -> Vec<(Bytes, Bytes)> {
     value.chunks(LINK_BYTES_MAX).zip((0..count).rev()).map(link).collect()
 }
 
+/// Whether `text` is a damaged copy of the link `other`, which holds a whole value that matches its checksum.
+///
+/// A part of a long value cannot be verified by itself. So a text that shares nothing with `other` is not taken for damaged.
+#[doc(hidden)]
+#[must_use]
+pub fn is_damaged_copy(text: &[u8], other: &[u8]) -> bool {
+    let Some((sum, 0, value)) = decode(other) else { return false };
+    text != other && crc32fast::hash(&value).to_le_bytes() == sum && decode(text).is_none_or(|link| link.0 == sum || link.2 == value)
+}
+
+fn decode(text: &[u8]) -> Option<Link> {
+    postcard::from_bytes_cobs(&mut text.to_vec()).ok()
+}
+
 /// The value of this name, if it exists.
 ///
 /// # Errors
@@ -40,11 +54,33 @@ pub fn read(mut query: impl FnMut(&Fop) -> FopResult, parent: Gfid, name: &Bytes
     let mut link = |name| {
         let Some(found) = if_any(query(&Fop::Lookup { parent, name }))? else { return Ok(None) };
         let Some(Reply::Data(text)) = if_any(query(&Fop::ReadLink { gfid: found.object().ok_or(DAMAGED)? }))? else { return Err(DAMAGED) };
-        postcard::from_bytes_cobs::<Link>(&mut text.to_vec()).map(Some).map_err(|_| DAMAGED)
+        decode(&text).map(Some).ok_or(DAMAGED)
     };
     let Some((sum, others, mut value)) = link(name.clone())? else { return Ok(None) };
     for remaining in (0..others).rev() {
         value.extend(link(continuation(name, sum, remaining))?.ok_or(DAMAGED)?.2);
     }
     if crc32fast::hash(&value).to_le_bytes() == sum { Ok(Some(value)) } else { Err(DAMAGED) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(value: &[u8]) -> Vec<Bytes> {
+        encode(&Bytes::from_static(b"name"), value).into_iter().map(|(_, text)| text).collect()
+    }
+
+    #[test]
+    fn a_flipped_link_loses_to_a_whole_one_and_an_intact_link_never_loses() {
+        let (good, intact) = (texts(b"daily").remove(0), [texts(b"weekly"), texts(&[7; 2 * LINK_BYTES_MAX + 1])].concat());
+        for index in 0..good.len() {
+            let mut flipped = good.to_vec();
+            flipped[index] ^= 0x10;
+            assert!(is_damaged_copy(&flipped, &good) && !is_damaged_copy(&good, &flipped), "byte {index}");
+        }
+        for text in intact.iter().chain([&good]) {
+            assert!(!is_damaged_copy(text, &good) && !is_damaged_copy(&good, text));
+        }
+    }
 }

@@ -9,7 +9,8 @@ use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::recovery::heal_session::HealSession;
 use crate::replica::{BrickId, Cx, LocalCopy};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
-use brickraft_vocabulary::snapshot::{MarkerState, layout::is_marker};
+use brickraft_vocabulary::snapshot::layout::{is_hidden, is_marker};
+use brickraft_vocabulary::snapshot::{MarkerState, record};
 use brickraft_vocabulary::stripe::is_chunk;
 use std::collections::VecDeque;
 
@@ -146,9 +147,18 @@ impl Arbitration {
         self.copies.iter().all(|copy| part(copy) == part(&self.copies[0]))
     }
 
+    /// A snapshot's records carry their own checksums, which decide also without seals.
+    fn verify_records(&mut self) {
+        let records: Vec<_> = self.copies.iter().filter_map(Observation::text).filter(|_| is_hidden(self.gfid)).collect();
+        for copy in &mut self.copies {
+            copy.has_errors |= copy.text().is_some_and(|text| records.iter().any(|other| record::is_damaged_copy(&text, other)));
+        }
+    }
+
     /// `None`: the copies are observed again.
     fn plan(&mut self, cx: &mut Cx) -> Option<Outcome> {
         self.copies[0].has_errors |= self.is_dangling;
+        self.verify_records();
         self.own_names = (self.own_names.0.or(self.copies[0].evidence.names), self.copies[0].evidence.names);
         let may_differ = !self.all_have_the_same(|copy| copy.info.as_ref().map(|info| (info.attr.size, info.attr.mtime)));
         if may_differ && self.copies.iter().any(|copy| copy.is(FileKind::File)) && !std::mem::replace(&mut self.reads_data, true) {

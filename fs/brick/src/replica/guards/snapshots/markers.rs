@@ -53,7 +53,12 @@ impl Markers {
         let has_wrong_names = cx.has_wrong_names(MARKERS) || (cx.lacks_seal(MARKERS) && has_nameless_marker(cx));
         let links = self.all.values().map(|(link, ..)| *link).filter(|link| cx.has_broken_seal(*link, false));
         let links: BTreeSet<_> = links.chain(self.unreadable.iter().copied()).collect();
-        links.into_iter().chain((has_wrong_names || !self.unreadable.is_empty()).then_some(MARKERS)).collect()
+        links.into_iter().chain((has_wrong_names || self.has_unreadable()).then_some(MARKERS)).collect()
+    }
+
+    /// Whether one of them could not be read.
+    pub(super) fn has_unreadable(&self) -> bool {
+        !self.unreadable.is_empty()
     }
 
     /// This disk has applied a change.

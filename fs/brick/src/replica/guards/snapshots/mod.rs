@@ -102,6 +102,11 @@ impl Snapshots {
         if self.damaged_markers.is_empty() { Ok(markers) } else { Err(AWAITS_REPAIR) }
     }
 
+    /// Has the unreadable markers judged again, since a brick with a good copy may have joined.
+    pub fn on_new_epoch(&mut self) {
+        self.markers.take_if(|markers| markers.has_unreadable());
+    }
+
     /// Whether changes may need versions.
     pub fn is_active(&mut self, cx: &mut Cx) -> bool {
         !self.markers(cx).is_ok_and(|markers| markers.newest().is_none())

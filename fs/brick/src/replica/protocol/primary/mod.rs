@@ -85,6 +85,7 @@ impl Primary {
         self.pipeline.heals.take_last_created();
         self.checkpoints.cancel();
         self.repairs.on_new_epoch();
+        self.guards.snapshots.on_new_epoch();
         self.blocks.on_new_epoch();
         self.scrubs.on_new_epoch();
         self.known_damage = KnownDamage::default();
