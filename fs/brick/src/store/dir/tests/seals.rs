@@ -155,6 +155,7 @@ fn a_file_in_the_place_of_one_of_the_bricks_directories_gives_way() {
         std::fs::create_dir_all(&path).and_then(|()| std::fs::remove_dir_all(&path)).unwrap();
         if is_link { std::fs::hard_link(&file, &path) } else { std::fs::write(&path, "only copy") }.unwrap();
         b.reopen();
+        b.store().enable();
         assert!(!path.is_file(), "{place}");
         assert!(evidence(&mut b, Gfid::ROOT).is_verified() && evidence(&mut b, id(1)).is_verified(), "{place}");
         assert_eq!([3, 4].map(|n| b.store().heal_stat(id(n)).map(|(attr, _)| attr.nlink)), [Ok(1); 2], "{place}");
