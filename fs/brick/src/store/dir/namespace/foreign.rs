@@ -1,6 +1,5 @@
 //! Files in a brick's directory that are not part of the volume. They are never deleted: they stay, or move to `.brickraft/lost`.
 
-use super::far::name_of;
 use super::index::Index;
 use crate::store::SET_ASIDE;
 use crate::store::dir::sys::{self, At, Res};
@@ -26,7 +25,7 @@ pub fn displace(index: &Index, dir: &File, path: &[u8]) -> Res<()> {
 /// The same for a brick that has no [`Index`] yet.
 pub fn move_to_lost(private: &File, brick: &Path, dir: &File, path: &[u8]) -> Res<()> {
     let Some(stat) = sys::stat_opt(dir, path)? else { return Ok(()) };
-    let name = name_of(path);
+    let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or(path);
     // Many files may have the same name, and few of them the same inode.
     for number in std::iter::once(0).chain(stat.st_ino..u64::MAX) {
         let to = [format!("lost/{number}-").as_bytes(), &name[..name.len().min(200)]].concat();
