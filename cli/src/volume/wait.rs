@@ -5,6 +5,7 @@ use crate::progress::{Progress, Reading};
 use anyhow::{Result, bail};
 use brickraft_fs::replica::Conflict;
 use brickraft_management::protocol::{Ask, BrickStatus, VolumeStatusReport};
+use brickraft_management::survey;
 use clap::Args;
 use serde::de::DeserializeOwned;
 use std::cell::Cell;
@@ -35,8 +36,9 @@ impl StuckBricks {
     pub(super) fn find(&self, c: &Context_, volume: &str) -> Option<String> {
         let describe = |BrickStatus { name, online, error, conflict, .. }: &BrickStatus| match (conflict, error) {
             (Some(Conflict::Diverged), _) => Some(format!("{name} has diverged. Run `brickraft volume recover {volume}`")),
+            (Some(conflict), _) => Some(format!("{name} {}. `brickraft status` says what to do", survey::describe(*conflict))),
             (None, Some(why)) if !online => Some(format!("{name} does not run: {why}")),
-            _ => None,
+            (None, _) => None,
         };
         let volumes: Vec<VolumeStatusReport> = c.ask(&Ask::VolumeStatus { name: Some(volume.to_owned()) }).unwrap_or_default();
         let found = volumes.iter().flat_map(|volume| &volume.bricks).find_map(describe);
