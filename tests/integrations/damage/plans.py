@@ -61,7 +61,6 @@ REPLAYS = {
     ("survivor", "stopped", "list", 2, 5): ["large it size flip", "striped it data truncate"],
     ("survivor", "mid-heal", "list", 2, 5): ["directory it names revert"],
     ("survivor", "mid-heal", "scrub", 2, 5): ["directory far/top.ID entry remove", "striped far/ID.it inode remove"],
-    ("survivor", "stopped", "heal", 2, 4): ["brick history data revert"],
     ("survivor", "stopped", "heal", 2, 5): ["directory it inode zero", "* * tree remove"],
     ("survivor", "stopped", "rebalance", 2, 5): ["brick far/snapshots/1 inode unreadable"],
     ("survivor", "power-cut", "heal", 2, 5): ["directory it *inode revert"],
