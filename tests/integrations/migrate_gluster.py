@@ -385,9 +385,14 @@ def options() -> None:
         gluster("volume", "bitrot", "v", "enable")
         with gluster_mount():
             change("d6", "d7", "d8")
-            shell("head -c 9M /dev/urandom > image")
+            shell("head -c 9M /dev/urandom > image; echo text > deleted")
         # GlusterFS creates the directories of its trash without gfids, and answers ENOENT for those until they are a second old.
         time.sleep(2)
+        # It completes the trash at the first lookups by name, which change mtimes there. A listing defers them until the kernel evicts an entry.
+        with gluster_mount():
+            paths = list(describe(MOUNT))
+        with gluster_mount():
+            equal([path for path in paths if not os.path.lexists(f"{MOUNT}{path}")], [])
         with gluster_mount():
             expected = describe(MOUNT)
     with pool():
@@ -398,7 +403,7 @@ def options() -> None:
         run(*MIGRATE, "--undo")
     with glusterd(), gluster_mount():
         compare(MOUNT, expected)
-        shell("echo text > deleted; rm deleted; cat .trashcan/deleted_*")
+        shell("rm deleted; cat .trashcan/deleted_*")
 
 
 def obstacles() -> None:
