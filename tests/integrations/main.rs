@@ -9,7 +9,7 @@ mod library;
 mod support;
 
 use std::path::{Path, PathBuf};
-use support::{BRICKRAFT, command, run};
+use support::{BRICKRAFT, command, output, run, text};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// The shell is the namespaces' init: all processes and mounts end with it.
@@ -40,7 +40,9 @@ fn python(wrapper: &[&str], program: &Path, module: &str, arguments: &[&str]) {
     assert!(python.exists(), "{} is missing: run `cargo xtask setup`", python.display());
     let dir = tempfile::Builder::new().prefix("brickraft-").tempdir().expect("temporary directory");
     let script = format!("{ROOT}/tests/integrations/{module}.py");
-    run(command(wrapper).arg(python).args(["-B", &script]).args(arguments).env("BRICKRAFT", program).current_dir(&dir));
+    let said = output(command(wrapper).arg(python).args(["-B", &script]).args(arguments).env("BRICKRAFT", program).current_dir(&dir));
+    // The exception before the logs: the summary of a run keeps only the start of this message.
+    assert!(said.status.success(), "{module} {arguments:?} failed ({}): {}\n{}", said.status, text(&said.stderr), text(&said.stdout));
 }
 
 /// The program as the image has it. It is built unless `BRICKRAFT_STATIC_BINARY` names one.

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The summary repeats this many panics of a program.
 const PANICS_MAX: usize = 3;
 /// Characters of each.
-const MESSAGE_MAX: usize = 600;
+const MESSAGE_MAX: usize = 1600;
 
 /// A file below target/logs.
 pub(crate) struct Log {
