@@ -30,10 +30,10 @@ fn clear_tree(private: &File, brick: &Path, path: &[u8], depth: u32) {
                 if stat.st_nlink > 1 { sys::unlink(private, path) } else { move_to_lost(private, brick, private, path) }
             }
             Some(_) if depth > 0 => {
-                let entries = sys::names_with_kinds(&sys::open_dir(private, path)?)?;
+                let entries: Vec<_> = sys::entries(sys::open_dir(private, path)?, 0, sys::LIST_BYTES_MAX).collect::<Res<_>>()?;
                 // The last level has 65,536 directories, whose inodes need not be read.
-                for (name, _) in entries.into_iter().filter(|(_, is_dir)| depth > 1 || !is_dir) {
-                    clear_tree(private, brick, &[path, b"/", &name].concat(), depth - 1);
+                for entry in entries.iter().filter(|entry| depth > 1 || !entry.is_dir) {
+                    clear_tree(private, brick, &[path, b"/", &entry.name].concat(), depth - 1);
                 }
                 Ok(())
             }

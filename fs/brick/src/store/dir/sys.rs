@@ -323,6 +323,8 @@ pub(super) const LIST_BYTES_MAX: usize = 1 << 16;
 pub(super) struct RawEntry {
     pub(super) name: Vec<u8>,
     pub(super) cookie: u64,
+    /// The entry says that it is a directory. Some file systems never do.
+    pub(super) is_dir: bool,
 }
 
 /// The entries after `cookie` (0: from the start) that fit in one buffer of `bytes`; empty at the end.
@@ -342,7 +344,7 @@ pub(super) fn list(dir: &File, cookie: u64, bytes: usize) -> Res<Vec<RawEntry>> 
         // `.` and `..` are handed on with an empty name: their cookies matter, they do not.
         let name = if matches!(name, b"." | b"..") { Vec::new() } else { name.to_vec() };
         let cookie = entry.next_entry_cookie();
-        out.push(RawEntry { name, cookie });
+        out.push(RawEntry { name, cookie, is_dir: entry.file_type() == FileType::Directory });
         if raw.is_buffer_empty() {
             break;
         }
@@ -364,17 +366,6 @@ pub(super) fn entries(dir: impl Borrow<File>, cookie: u64, bytes: usize) -> impl
 /// All names of a directory, in no order.
 pub(super) fn list_all(dir: &File) -> Res<Vec<Vec<u8>>> {
     entries(dir, 0, LIST_BYTES_MAX).map(|entry| Ok(entry?.name)).collect()
-}
-
-/// As [`list_all`], with whether each entry says that it is a directory. Some file systems never do.
-pub(super) fn names_with_kinds(dir: &File) -> Res<Vec<(Vec<u8>, bool)>> {
-    let mut all = Vec::new();
-    for entry in fs::Dir::read_from(dir).map_err(errno)? {
-        let entry = entry.map_err(errno)?;
-        let name = entry.file_name().to_bytes();
-        all.extend((!matches!(name, b"." | b"..")).then(|| (name.to_vec(), entry.file_type() == FileType::Directory)));
-    }
-    Ok(all)
 }
 
 /// Takes one error for an expected outcome, `None`.

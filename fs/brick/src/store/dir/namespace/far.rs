@@ -70,7 +70,7 @@ impl Shard {
         entries
             // No lookup finds a name in the wrong shard, so it is not ours.
             .filter(move |raw| !raw.as_ref().is_ok_and(|raw| Self::of_name(&raw.name) != Some(self)))
-            .map(move |raw| raw.map(|raw| RawEntry { name: self.join(&raw.name), cookie: self.encode_cookie(raw.cookie) }))
+            .map(move |raw| raw.map(|raw| RawEntry { name: self.join(&raw.name), cookie: self.encode_cookie(raw.cookie), ..raw }))
     }
 }
 
