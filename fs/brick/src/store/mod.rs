@@ -354,6 +354,10 @@ pub trait BrickStore: HealStore {
         Err(Errno::EOPNOTSUPP)
     }
 
+    /// Makes a second durable copy of the last record, from which a damaged history is restored. A store does so by itself in
+    /// [`BrickStore::set_history`], and for each new epoch or incarnation.
+    fn back_up_history(&mut self) {}
+
     /// Whether an earlier record has taken the place of the last one: a backup was copied over the open brick.
     fn history_went_back(&mut self) -> bool {
         false

@@ -489,6 +489,8 @@ impl Join {
         let replies = cx.sessions.table();
         let orphans = super::orphans::offer(cx, self.brick, pipeline.last_seq());
         let msg = PeerMsg::JoinReady { epoch: cx.group.epoch, attempt: self.attempt, seq: pipeline.last_seq(), orphans, replies };
+        // The brick may adopt the history and then fail to join.
+        cx.store.back_up_history();
         cx.send_with(self.brick, msg, lineage.history_to_adopt());
     }
 }

@@ -53,11 +53,12 @@ fn open_file(private: &File, name: &str, flags: OFlags) -> io::Result<File> {
 }
 
 impl HistoryFile {
-    /// The newest valid record, without changing anything. Empty if there is none.
-    pub fn peek(private: &File) -> io::Result<Bytes> {
-        Self::peek_at(private, FILE)
+    /// Opens it for reading.
+    pub fn peek(private: &File) -> io::Result<Self> {
+        Self::load(private, FILE, OFlags::RDONLY)
     }
 
+    /// The newest valid record, without changing anything. Empty if there is none.
     pub fn peek_at(private: &File, name: &'static str) -> io::Result<Bytes> {
         Self::load(private, name, OFlags::RDONLY).map(|history| history.record)
     }
@@ -96,6 +97,17 @@ impl HistoryFile {
 
     pub fn record(&self) -> Bytes {
         self.record.clone()
+    }
+
+    pub const fn counter(&self) -> u64 {
+        self.counter
+    }
+
+    /// Writes a record again that was lost. `counter` is the one that it had, and is later than the file's. The record counts
+    /// even if this fails.
+    pub fn restore(&mut self, private: &File, counter: u64, record: &[u8]) -> io::Result<()> {
+        (self.counter, self.record) = (counter - 1, Bytes::copy_from_slice(record));
+        self.write_durably(private, record)
     }
 
     /// Writes a record. Returns the file to sync, and the counter to pass to [`Self::synced`] afterwards.
@@ -151,7 +163,7 @@ mod tests {
         history.synced(second);
         history.synced(first);
         let (file, _) = history.write(&private, b"torn").expect("write");
-        assert_eq!(HistoryFile::peek(&private).expect("read"), "torn");
+        assert_eq!(HistoryFile::peek(&private).expect("read").record(), "torn");
         assert!(!history.went_back(&private));
         file.write_all_at(b"x", (history.spare * SLOT_BYTES + HEADER_BYTES) as u64).expect("damage it");
         assert_eq!(HistoryFile::open(&private).expect("open").record(), "durable");

@@ -6,6 +6,7 @@ pub mod changes;
 mod commit;
 pub mod content;
 pub mod history;
+pub mod history_copy;
 pub mod log_file;
 mod new_names;
 pub mod page_cache;
