@@ -85,7 +85,7 @@ impl Servers {
     }
 
     pub fn etcdctl(&self, i: usize, words: &[&str]) -> Command {
-        let mut c = enter(&self.netns, ["etcdctl", "--command-timeout=10s", &format!("--endpoints={}", client(i))]);
+        let mut c = enter(&self.netns, ["etcdctl", "--dial-timeout=20s", "--command-timeout=10s", &format!("--endpoints={}", client(i))]);
         c.env("ETCDCTL_API", "3").args(words);
         c
     }

@@ -92,7 +92,8 @@ impl Dev {
     }
 
     pub fn etcdctl_at(&self, endpoints: &str, words: &[&str]) -> Command {
-        let mut c = self.command(["etcdctl"]);
+        // The dial timeout also limits a login, whose bcrypt takes seconds on a busy machine.
+        let mut c = self.command(["etcdctl", "--dial-timeout=20s"]);
         c.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoints}")).args(words);
         c
     }
