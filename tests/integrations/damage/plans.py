@@ -71,7 +71,7 @@ REPLAYS = {
     ("returning", "power-cut", "heal", 2, 5): ["small it inode unreadable", "brick .brickraft inode unreadable"],
     ("returning", "power-cut", "read", 3, 5): ["brick root trusted.brickraft.gfid zero"],
     ("survivor", "dirty", "scrub", 3, 5): ["directory it inode revert"],
-    ("survivor", "stopped", "heal", 2, 4): ["brick history* data *", "brick history* entry remove"],
+    ("survivor", "stopped", "heal", 2, 4): ["brick history data *", "brick history entry remove"],
     ("primary", "dirty", "read", 3, 4): ["striped * *", "snapshot far/* entry *", "snapshot far/* text *", "small it *"],
     ("primary", "dirty", "list", 2, 4): ["pointer it *", "directory it/empty entry remove"],
     ("primary", "dirty", "list", 3, 4): ["pointer it *", "directory it* *"],

@@ -1,8 +1,7 @@
 //! Creates, opens, upgrades and releases a brick.
 
 use super::durability::bitmap::{self, Bitmap};
-use super::durability::history_copy::{COPY_FILE, CopiedHistory};
-use super::durability::{Durability, history, page_cache};
+use super::durability::{Durability, history, history_copy, page_cache};
 use super::held::PERMANENT;
 use super::layout::{SUBDIRECTORIES, clear_misplaced};
 use super::namespace::far::{FAR_BYTES_MAX, Far, OVERFLOW};
@@ -111,7 +110,7 @@ impl DirStore {
         page_cache::drop_files_in(&private).map_err(errno_error(&private_path, "drop cached pages"))?;
         let durability = Durability::new(&private, Bitmap::open(&private, &private_path)?);
         let (change_log, changed) = recover_changes(&root, &private, &durability).map_err(errno_error(&path, "drop cached pages"))?;
-        let history = CopiedHistory::open(&private, &meta).map_err(io_error(&private_path, "read the history"))?;
+        let history = history_copy::open(&private, &meta).map_err(io_error(&private_path, "read the history"))?;
         let generations =
             history::HistoryFile::open_at(&private, GENERATIONS_FILE).map_err(io_error(&private_path, "read the generations"))?;
         if crate::checksums::had_open_regions(&generations.record()) && durability.bitmap().set().is_empty() {
@@ -234,9 +233,7 @@ fn fill(path: &Path, private_path: &Path, meta: BrickMeta) -> Result<(), StoreEr
     try_out(&private).map_err(|(reason, e)| StoreError::Unsuitable { path: path.into(), reason: format!("{reason}: {e}") })?;
     sys::At::Fd(&root).set_xattr(XATTR_GFID.as_bytes(), &Gfid::ROOT.0, 0).map_err(errno_error(path, "set the root's gfid"))?;
     bitmap::create_bitmap(&private).map_err(io_error(private_path, "write the bitmap"))?;
-    for name in [history::FILE, COPY_FILE] {
-        history::allocate(&private, name).map_err(io_error(private_path, "write the history"))?;
-    }
+    history::allocate(&private, history::FILE).map_err(io_error(private_path, "write the history"))?;
     // The identity last: with it, it is a brick.
     own::write_meta(&private, private_path, &meta)?;
     // Once more for the spare.

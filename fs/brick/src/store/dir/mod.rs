@@ -78,7 +78,7 @@ pub struct DirStore {
     /// Those that the disk has refused. A damaged disk must still be scrubbed.
     unsaved_cursors: std::collections::BTreeMap<crate::heal::Pass, Bytes>,
     durability: durability::Durability,
-    history: durability::history_copy::CopiedHistory,
+    history: durability::history::HistoryFile,
     generations: durability::history::HistoryFile,
     data: data::DataPath,
     queue: IoQueue,
@@ -273,27 +273,27 @@ impl BrickStore for DirStore {
     }
 
     fn history(&self) -> Bytes {
-        self.history.file.record()
+        self.history.record()
     }
 
     fn set_history(&mut self, record: &[u8]) -> Result<(), Errno> {
-        self.history.file.write_durably(self.index.private(), record)?;
+        self.history.write_durably(self.index.private(), record)?;
         self.back_up_history();
         Ok(())
     }
 
     fn back_up_history(&mut self) {
-        self.history.update_copy(self.index.private(), &self.meta);
+        durability::history_copy::update(&self.history, self.index.private(), &self.meta);
     }
 
     fn submit_history(&mut self, token: u64, record: &[u8]) -> Result<(), Errno> {
-        let (file, counter) = self.history.file.write(self.index.private(), record)?;
+        let (file, counter) = self.history.write(self.index.private(), record)?;
         self.queue.submit(Job::History { token, counter }, FileOp::Fsync { file, data_only: true });
         Ok(())
     }
 
     fn history_went_back(&mut self) -> bool {
-        self.history.file.went_back(self.index.private())
+        self.history.went_back(self.index.private())
     }
 
     fn prefetch(&mut self, token: u64, access: Access<'_>) -> bool {
@@ -380,7 +380,7 @@ impl BrickStore for DirStore {
         self.queue.reap(out, |queue, job, result| match job {
             Job::Data(job) => self.data.complete(queue, &mut self.durability, job, result),
             Job::Sync(job) => self.durability.syncs.complete(queue, job, result.map(drop)),
-            Job::History { token, counter } => queue.reply(token, DataDone::Synced(result.map(|_| self.history.file.synced(counter)))),
+            Job::History { token, counter } => queue.reply(token, DataDone::Synced(result.map(|_| self.history.synced(counter)))),
             Job::Companion { token } => {
                 queue.reply(token, DataDone::Synced(result.map(drop).inspect_err(|_| self.durability.syncs.latch())))
             }

@@ -148,7 +148,7 @@ impl PlainBrick {
     /// # Errors
     /// The file cannot be read.
     pub fn history(&self) -> std::io::Result<bytes::Bytes> {
-        super::durability::history_copy::CopiedHistory::peek(&File::open(&self.private)?, self.meta())
+        super::durability::history_copy::peek(&File::open(&self.private)?, self.meta())
     }
 
     /// The objects that repairs have put aside.

@@ -32,15 +32,15 @@ pub struct HistoryFile {
     spare: usize,
 }
 
-fn encode(counter: u64, record: &[u8]) -> Vec<u8> {
+/// A slot without its padding.
+pub(super) fn encode(counter: u64, record: &[u8]) -> Vec<u8> {
     let mut slot = [&MAGIC[..], &[0; 4], &(record.len() as u32).to_le_bytes(), &counter.to_le_bytes(), record].concat();
     let crc = crc32fast::hash(&slot[12..]);
     slot[8..12].copy_from_slice(&crc.to_le_bytes());
-    slot.resize(SLOT_BYTES, 0);
     slot
 }
 
-fn decode(slot: &[u8]) -> Option<(u64, &[u8])> {
+pub(super) fn decode(slot: &[u8]) -> Option<(u64, &[u8])> {
     let (crc, covered) = slot.strip_prefix(&MAGIC)?.split_first_chunk::<4>()?;
     let (len, rest) = covered.split_first_chunk::<4>()?;
     let (counter, rest) = rest.split_first_chunk::<8>()?;
@@ -119,7 +119,9 @@ impl HistoryFile {
             Some(file) => Arc::clone(file),
             None => Arc::clone(self.file.insert(Arc::new(allocate(private, self.name)?))),
         };
-        file.write_all_at(&encode(self.counter + 1, record), (self.spare * SLOT_BYTES) as u64)?;
+        let mut slot = encode(self.counter + 1, record);
+        slot.resize(SLOT_BYTES, 0);
+        file.write_all_at(&slot, (self.spare * SLOT_BYTES) as u64)?;
         self.counter += 1;
         self.record = Bytes::copy_from_slice(record);
         Ok((file, self.counter))

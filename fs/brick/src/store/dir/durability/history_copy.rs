@@ -1,75 +1,65 @@
-//! The brick's history with its second copy (`.brickraft/history.copy`). FORMAT.md, "History", is its specification.
+//! The second copy of the brick's history, an extended attribute of `.brickraft`. FORMAT.md, "History", is its specification.
 //!
-//! With one file, a lost write would make the only current brick look like a restored backup, and a stale brick like the newer one.
+//! With one record, a lost write would make the only current brick look like a restored backup, and a stale brick like the newer one.
 //!
 //! **Invariant**: the copy has every position that a brick outside the in-sync set can hold as agreed, and the first change of the
 //! present epoch. So it is written in each epoch, before a healed brick adopts the history, and with each durable save. Background
 //! saves skip it.
 //!
-//! A copy counts only for the epoch and incarnation in which it was written. A backup made by an earlier release has none, and may be
-//! restored over a brick that has one.
+//! A copy counts only for the epoch and incarnation in which it was written. So it does not outvote a backup that is restored over
+//! the brick, even one that has no copy of its own.
 
-use super::history::HistoryFile;
+use super::history::{HistoryFile, decode, encode};
 use crate::store::BrickMeta;
+use crate::store::dir::sys::At;
 use bytes::Bytes;
 use std::fs::File;
 use std::io;
 
-pub const COPY_FILE: &str = "history.copy";
-/// Epoch 8, incarnation 8, the history's counter 8.
-const STAMP_BYTES: usize = 24;
-
-/// See the module's text.
-pub struct CopiedHistory {
-    /// The history itself.
-    pub file: HistoryFile,
-    /// `None` if it cannot be read, which is no reason to stop the brick.
-    copy: Option<HistoryFile>,
-}
+const XATTR: &[u8] = b"trusted.brickraft.history";
 
 fn owner(meta: &BrickMeta) -> Vec<u8> {
     [meta.epoch.to_le_bytes(), meta.incarnation.to_le_bytes()].concat()
 }
 
-/// The counter and the record in `copy`, if it belongs to `meta` and is later than `file`.
-fn later_than(file: &HistoryFile, copy: &Bytes, meta: &BrickMeta) -> Option<(u64, Bytes)> {
-    let counter = u64::from_le_bytes(*copy.strip_prefix(&*owner(meta))?.first_chunk()?);
-    (counter > file.counter()).then(|| (counter, copy.slice(STAMP_BYTES..)))
+/// The copy's counter and record, if it is intact, belongs to `meta` and is later than `history`.
+fn later_than(history: &HistoryFile, private: &File, meta: &BrickMeta) -> Option<(u64, Bytes)> {
+    let value = At::Fd(private).get_xattr(XATTR).ok()?;
+    let (counter, record) = decode(&value).filter(|(counter, _)| *counter > history.counter())?;
+    Some((counter, Bytes::copy_from_slice(record.strip_prefix(&*owner(meta))?)))
 }
 
-impl CopiedHistory {
-    /// The record that [`Self::open`] would find, without changing anything.
-    pub fn peek(private: &File, meta: &BrickMeta) -> io::Result<Bytes> {
-        let (file, copy) = (HistoryFile::peek(private)?, HistoryFile::peek_at(private, COPY_FILE).unwrap_or_default());
-        Ok(later_than(&file, &copy, meta).map_or_else(|| file.record(), |(_, record)| record))
-    }
+/// The record that [`open`] would find, without changing anything.
+pub fn peek(private: &File, meta: &BrickMeta) -> io::Result<Bytes> {
+    let history = HistoryFile::peek(private)?;
+    Ok(later_than(&history, private, meta).map_or_else(|| history.record(), |(_, record)| record))
+}
 
-    /// Opens both files for writing, and restores a history that is older than its copy.
-    pub fn open(private: &File, meta: &BrickMeta) -> io::Result<Self> {
-        let (mut file, brick) = (HistoryFile::open(private)?, meta.brick);
-        let copy = HistoryFile::open_at(private, COPY_FILE);
-        let copy = copy.inspect_err(|error| tracing::warn!(brick, %error, "cannot open .brickraft/{COPY_FILE}; delete it")).ok();
-        if let Some((counter, record)) = copy.as_ref().and_then(|copy| later_than(&file, &copy.record(), meta)) {
-            let result = file.restore(private, counter, &record);
-            tracing::warn!(brick, ?result, "the brick's history is damaged or has lost a write; restoring it from its copy");
-        }
-        Ok(Self { file, copy })
+/// Opens the history for writing, and restores it if it is older than its copy.
+pub fn open(private: &File, meta: &BrickMeta) -> io::Result<HistoryFile> {
+    let mut history = HistoryFile::open(private)?;
+    if let Some((counter, record)) = later_than(&history, private, meta) {
+        let result = history.restore(private, counter, &record);
+        tracing::warn!(brick = meta.brick, ?result, "the brick's history is damaged or has lost a write; restoring it from its copy");
     }
+    Ok(history)
+}
 
-    /// Brings the copy up to date, durably. A failure stops nothing, since a full disk must go on serving.
-    pub fn update_copy(&mut self, private: &File, meta: &BrickMeta) {
-        let record = [&owner(meta)[..], &self.file.counter().to_le_bytes(), &self.file.record()].concat();
-        if let Some(copy) = self.copy.as_mut().filter(|copy| self.file.counter() > 0 && copy.record() != record)
-            && let Err(error) = copy.write_durably(private, &record)
-        {
-            tracing::warn!(brick = meta.brick, %error, "cannot save the copy of the brick's history");
-        }
+/// Brings the copy up to date, durably. A failure stops nothing, since a full disk must go on serving.
+pub fn update(history: &HistoryFile, private: &File, meta: &BrickMeta) {
+    let (value, at) = (encode(history.counter(), &[&owner(meta)[..], &history.record()].concat()), At::Fd(private));
+    if history.counter() > 0
+        && at.get_xattr(XATTR).as_ref() != Ok(&value)
+        && let Err(error) = at.set_xattr(XATTR, &value, 0).and_then(|()| Ok(private.sync_all()?))
+    {
+        tracing::warn!(brick = meta.brick, %error, "cannot save the copy of the brick's history");
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::history::FILE;
+    use super::{At, File, XATTR};
     use crate::store::{BrickMeta, BrickStore, DirStore, PlainBrick};
     use std::path::{Path, PathBuf};
 
@@ -110,7 +100,7 @@ mod tests {
             }
             .expect("damage");
             assert_history(dir.path(), "new");
-            std::fs::remove_file(private.join(super::COPY_FILE)).expect("remove the copy");
+            At::Fd(&File::open(private).expect("open")).remove_xattr(XATTR).expect("remove the copy");
             assert_history(dir.path(), "new");
         }
     }
@@ -128,11 +118,14 @@ mod tests {
     }
 
     #[test]
-    fn a_brick_runs_without_a_usable_copy() {
+    fn a_damaged_copy_is_ignored() {
         let dir = tempfile::tempdir().expect("directory");
-        let copy = brick(dir.path()).1.join(super::COPY_FILE);
-        std::fs::remove_file(&copy).and_then(|()| std::fs::create_dir(&copy)).expect("replace the copy");
-        DirStore::open(dir.path()).expect("open").set_history(b"new").expect("save");
-        assert_history(dir.path(), "new");
+        let private = File::open(brick(dir.path()).1).expect("open");
+        let intact = At::Fd(&private).get_xattr(XATTR).expect("the copy");
+        // The highest byte of the counter, and the last one of the record.
+        let mut damaged = intact.clone();
+        (damaged[23], damaged[intact.len() - 1]) = (1, b'x');
+        At::Fd(&private).set_xattr(XATTR, &damaged, 0).expect("damage it");
+        assert_history(dir.path(), "old");
     }
 }
