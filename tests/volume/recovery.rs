@@ -273,7 +273,9 @@ fn an_old_copy_never_overwrites_a_newer_one() {
     site.refused("brickraft volume recover rep", "DATA LOSS: if h2:/srv/brick kept serving");
     site.start(1);
     site.says("h2:/srv/brick has newer data");
-    site.refused("brickraft volume heal rep --wait", "`brickraft status` says what to do");
+    for command in ["heal rep --wait", "check rep"] {
+        site.refused(&format!("brickraft volume {command}"), "`brickraft status` says what to do");
+    }
     assert!(!site.follow("A brick restored from a backup").contains("DATA LOSS"));
     site.has("first second");
 

@@ -45,6 +45,11 @@ impl StuckBricks {
         self.since.update(|since| found.as_ref().map(|_| since.unwrap_or_else(Instant::now)));
         found.filter(|_| self.since.get().is_some_and(|since| since.elapsed() >= STUCK_MAX))
     }
+
+    /// The job makes progress, whatever state the bricks are in.
+    pub(super) fn reset(&self) {
+        self.since.set(None);
+    }
 }
 
 /// Asks again and again, until `unfinished` finds nothing under way in a report. That report.
