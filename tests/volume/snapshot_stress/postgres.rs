@@ -162,14 +162,13 @@ fn a_database_is_consistent_at_a_target_whose_source_died_during_a_round() {
     database.wait_for_transactions(30);
     let transactions = database.transactions_during(|| _ = source.ok(&sync));
 
-    // Attributes are set after all contents, so the next round overwrites data but cannot end. The slow link delays its retry.
+    // Attributes are set after all contents, so the next round overwrites data but cannot end. The source dies in the pause before a retry.
     let chattr =
         |flag| run(&mut target.command(["find", &target.brick(""), "-type", "f", "-name", "stuck", "-exec", "chattr", flag, "{}", "+"]));
     chattr("+i");
     touch();
     database.wait_for_transactions(200);
     database.sql("checkpoint");
-    lab.limit_link(2, 4);
     let is_changed = || ["g0", "g1"].iter().any(|brick| has_overwritten_data(target, brick));
     assert!(!is_changed());
     let _round = Daemon::spawn(source.command([BRICKRAFT].iter().chain(&sync)), &source.dir.join("sync.log"));
