@@ -116,6 +116,9 @@ fn the_page_follows_a_brick_that_dies_and_heals() {
     page.sees(".job", &["Heal of h2:/srv/rep", "waiting", "objects left"]);
     page.sees("#jobs", &["heal", "h2:/srv/rep", "services without errors"]);
     page.picture("degraded");
+    page.screen(TELEPHONE, "light");
+    fits_the_telephone(&page, "the list of jobs");
+    page.screen(DESK, "light");
 
     // With room for a part of what it lacks, the heal lasts until it has been seen.
     run(&mut h2.command(["fallocate", "-l", "4M", "/srv/room"]));
@@ -212,9 +215,13 @@ fn it_fits_a_telephone(page: &Browser) {
     for (view, part) in [("keys", "pulse"), ("load", "written"), ("cluster", "h1:/srv/rep")] {
         page.click(&format!("nav a[href='#{view}']"));
         page.sees(&format!("#{view}-view"), &[part]);
-        let widest = "Math.max(...[...document.querySelectorAll('body *')].map(e => e.getBoundingClientRect().right))";
-        let what = format!("{view} fits (width {}, text {})", page.eval(widest), page.eval("document.body.innerText"));
-        wait_for(&what, PATIENCE, || (page.eval(widest) == TELEPHONE.0).then_some(()));
+        fits_the_telephone(page, view);
     }
     page.picture("telephone");
+}
+
+fn fits_the_telephone(page: &Browser, view: &str) {
+    let widest = "Math.max(...[...document.querySelectorAll('body *')].map(e => e.getBoundingClientRect().right))";
+    let what = format!("{view} fits (width {}, text {})", page.eval(widest), page.eval("document.body.innerText"));
+    wait_for(&what, PATIENCE, || (page.eval(widest) == TELEPHONE.0).then_some(()));
 }
