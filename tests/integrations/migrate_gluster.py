@@ -9,6 +9,7 @@ import signal
 import stat
 import subprocess
 import time
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -401,9 +402,14 @@ def options() -> None:
         with our_mount():
             compare(MOUNT, expected)
         run(*MIGRATE, "--undo")
+    # GlusterFS cannot rename a file without these counts. It adds them at a lookup by name, but a listing can take the lookup's place.
+    for name, count in [("deleted", 1), ("d1/f2", 2)]:
+        [path] = DISK.glob(f"b-?/{name}")
+        parent = uuid.UUID(bytes=os.getxattr(path.parent, "trusted.gfid"))
+        equal(os.getxattr(path, f"trusted.pgfid.{parent}"), count.to_bytes(4, "big"))
     with glusterd(), gluster_mount():
         compare(MOUNT, expected)
-        shell("rm deleted; cat .trashcan/deleted_*")
+        shell("ls -l . d3; mv d3/f4 d3/renamed; rm deleted; cat .trashcan/deleted_*")
 
 
 def obstacles() -> None:

@@ -5,6 +5,7 @@
 
 use crate::format::{COPIES, DHT_LAYOUT, FAR, Format, NEW, TIMES, VOLUME_ID, join};
 use crate::migration::{Plan, Role};
+use crate::parent_links::{self, File, ParentLinks};
 use crate::protocol::{Attributes, Op, Xattrs};
 use crate::queue::Queue;
 use crate::quotas::DirIds;
@@ -31,6 +32,8 @@ pub(crate) struct NewDir {
 pub(crate) struct Layout<'a> {
     pub plan: &'a Plan,
     pub queue: Queue<'a>,
+    /// Present if the new bricks need them.
+    pub parent_links: Option<ParentLinks>,
 }
 
 /// The extended attributes that the new format needs on an object of `brick`.
@@ -125,12 +128,31 @@ impl Layout<'_> {
     }
 
     /// All its entries were added. The root gets its attributes at the switch.
-    pub(crate) fn finish_dir(&mut self, dir: &NewDir, attributes: &Attributes) {
+    pub(crate) fn finish_dir(&mut self, dir: &NewDir, attributes: &Attributes) -> Result<()> {
+        for (file, count) in self.parent_links.as_mut().map(|links| links.take(dir.id)).unwrap_or_default() {
+            self.set_parent_links(dir, file, count);
+            self.queue.flush_if_full()?;
+        }
         if dir.id != Gfid::ROOT && !self.is_in_place() {
             self.bricks_of_dir(dir.id)
                 .into_iter()
                 .for_each(|brick| self.queue.push(brick, &dir.path, Op::SetAttributes(attributes.clone())));
         }
+        self.queue.flush_if_full()
+    }
+
+    /// Counts a name that [`Self::add_name`] has added, of a file that has `names` in all.
+    pub(crate) fn count_name(&mut self, dir: &NewDir, file: File, names: u64) {
+        match &mut self.parent_links {
+            Some(links) if names > 1 => links.add(dir.id, file),
+            Some(_) => self.set_parent_links(dir, file, 1),
+            None => {}
+        }
+    }
+
+    fn set_parent_links(&mut self, dir: &NewDir, (id, group): File, count: u32) {
+        let handle = self.handle(id, false);
+        self.bricks_of(group).into_iter().for_each(|brick| self.queue.push(brick, &handle, parent_links::tag(dir.id, count)));
     }
 
     /// Gives a file its ID and its handles. `name` is its first name, which [`Self::add_name`] adds like any other.

@@ -20,6 +20,7 @@ mod layout;
 mod migration;
 mod names;
 mod parallel;
+mod parent_links;
 mod protocol;
 mod queue;
 mod quotas;

@@ -1,8 +1,9 @@
 //! The coordinator: each phase for all bricks of a volume.
 
-use crate::format::GlusterOptions;
+use crate::format::{Format, GlusterOptions};
 use crate::layout::{Layout, tags};
 use crate::parallel::in_parallel;
+use crate::parent_links::ParentLinks;
 use crate::protocol::{Attributes, Inspection, Job, Node, Query, Request, decode, encode};
 use crate::queue::Queue;
 use crate::quotas::Quota;
@@ -112,6 +113,9 @@ pub struct GlusterState {
     pub options: GlusterOptions,
     /// From the [`Report`] of the migration.
     pub quotas: Vec<Quota>,
+    /// `storage.build-pgfid` is on.
+    #[serde(default)]
+    pub builds_pgfid: bool,
 }
 
 /// What a walk has found.
@@ -206,9 +210,15 @@ impl<'a> Migration<'a> {
         self.call_all(|_, _| Request::Inspect)
     }
 
+    fn layout<'q>(&'q self, queue: Queue<'q>) -> Layout<'q> {
+        let counts_names =
+            self.plan.job.from == Format::Brickraft && (self.gluster.builds_pgfid || self.gluster.options.quota_version.is_some());
+        Layout { plan: self.plan, queue, parent_links: counts_names.then(ParentLinks::default) }
+    }
+
     /// The dry run.
     pub fn survey(&self, progress: &dyn Fn(&Report)) -> Result<Report> {
-        Walk::run(self, Layout { plan: self.plan, queue: Queue::new(None) }, progress)
+        Walk::run(self, self.layout(Queue::new(None)), progress)
     }
 
     /// Checks that each brick has the space and the inodes that the survey `report` found it to need.
@@ -237,7 +247,7 @@ impl<'a> Migration<'a> {
         self.call_all::<()>(|_, brick| Request::Begin { brick: brick.id, incarnation: brick.incarnation() })?;
         let (names, bytes) = <(AtomicU64, AtomicU64)>::default();
         let copied = |more| progress(names.load(Relaxed) + (bytes.fetch_add(more, Relaxed) + more) / STEP_BYTES);
-        let report = Walk::run(self, Layout { plan: self.plan, queue: Queue::new(Some((self, &copied))) }, &|so_far| {
+        let report = Walk::run(self, self.layout(Queue::new(Some((self, &copied)))), &|so_far| {
             names.store(so_far.names(), Relaxed);
             copied(0);
         })?;

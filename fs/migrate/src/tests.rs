@@ -276,6 +276,22 @@ fn selinux_labels_are_listed_and_return_with_an_undo() {
 
 #[test]
 #[ignore = "needs root"]
+fn an_undo_counts_the_names_in_each_directory_where_glusterfs_does() {
+    let script = "mkdir 0/{1..20}; : > 0/one; : > 0/many; object 01 0/one; object 02 0/many; ln 0/many 0/again
+        for n in {1..20}; do object $((n + 10)) 0/$n; ln 0/many 0/$n/; done";
+    let all = format!("0x00000001\n{}0x00000002\n", "0x00000001\n".repeat(15));
+    for (builds_pgfid, quota_version, expected) in [(false, None, ""), (true, None, &all), (false, Some(1), &all)] {
+        let mut lab = Lab::new(Format::Gluster, &[&[Role::Data]], script);
+        (lab.gluster.builds_pgfid, lab.gluster.options.quota_version) = (builds_pgfid, quota_version);
+        lab.convert();
+        assert_eq!(lab.sh("getfattr -m pgfid 0/one 0/many"), "");
+        lab.convert();
+        assert_eq!(lab.sh("for f in one many; do getfattr -dm pgfid -ehex 0/$f | sed -n 's/.*=//p' | sort; done"), expected);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn an_adoption_drops_the_signatures_of_a_former_brick() {
     let mut lab = Lab::new(
         Format::Plain,

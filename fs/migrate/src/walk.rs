@@ -131,8 +131,7 @@ impl<'a> Walk<'a> {
                 self.report
                     .note(format!("check the permissions of {path}: the bricks disagree, and it gets the owner and mode on {brick}"));
             }
-            self.layout.finish_dir(&dir.new, &dir.old.attributes);
-            self.layout.queue.flush_if_full()?;
+            self.layout.finish_dir(&dir.new, &dir.old.attributes)?;
         }
         Ok(())
     }
@@ -238,6 +237,7 @@ impl<'a> Walk<'a> {
             id
         };
         self.layout.add_name(&dir.new, name, (id, group), &content.head.attributes);
+        self.layout.count_name(&dir.new, (id, group), names);
         Ok(())
     }
 }

@@ -85,6 +85,7 @@ impl Fields {
     fn state(&self) -> Result<GlusterState> {
         let (mut state, switch) = (GlusterState::default(), |key| self.values.get(key).and_then(|value| options::switch(value)));
         state.options.shows_disk_times = switch(CTIME) == Some(false);
+        state.builds_pgfid = switch("storage.build-pgfid") == Some(true);
         if switch(options::QUOTA) == Some(true) {
             state.options.quota_version = Some(self.get("quota-version", |version| version.parse().ok())?);
         }
