@@ -16,6 +16,7 @@ use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::copy::is_source;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::internal::envelope::Position;
 use brickraft_vocabulary::steps::{Outcome, Step, fits};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::SeveralAnswer;
@@ -31,26 +32,17 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The result of an operation. [`ReplicaError::Errno`] is final; other errors mean that it is to be retried.
 type Answer = Result<(Reply, Bytes), ReplicaError>;
 
-/// An operation's position in its session.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Position {
-    pub op: u64,
-    pub acked: u64,
-    pub retry: bool,
-    pub epoch: u64,
-}
-
-impl Position {
-    /// The position of a compound's step.
-    pub(crate) fn step(self, index: usize) -> Self {
-        Self { op: self.op.saturating_add(index as u64), ..self }
-    }
-
-    /// The request for the core; its response goes to `request` on `conn`.
-    pub(crate) fn request(self, (conn, request): (u64, u64), session: u64, through: Through, fop: Fop, payload: Bytes) -> ClientRequest {
-        let (Self { op, acked, retry, epoch }, Through { fence, hold }) = (self, through);
-        ClientRequest { conn, request, session, op, acked, retry, epoch, fence, hold, time: None, fop, payload }
-    }
+/// The request for the core; its response goes to `request` on `conn`.
+pub(crate) fn core_request(
+    position: Position,
+    (conn, request): (u64, u64),
+    session: u64,
+    through: Through,
+    fop: Fop,
+    payload: Bytes,
+) -> ClientRequest {
+    let (Position { op, acked, retry, epoch }, Through { fence, hold }) = (position, through);
+    ClientRequest { conn, request, session, op, acked, retry, epoch, fence, hold, time: None, fop, payload }
 }
 
 /// One for each connection of a mount.
@@ -94,7 +86,7 @@ impl<'a> CompoundExecutor<'a> {
         let (fence, time) = self.fenced.filter(|_| session == self.session).unzip();
         fence.map_or(Ok(()), |fence| self.server.check_fence(fence, position.op, &fop, payload.len()))?;
         self.last_request += 1;
-        let request = position.request((self.route.conn, self.last_request), session, through, fop, payload);
+        let request = core_request(position, (self.route.conn, self.last_request), session, through, fop, payload);
         if !self.server.deliver(ReplicaEvent::Client(ClientRequest { time, ..request })) {
             return Err(ReplicaError::Busy);
         }
@@ -117,7 +109,7 @@ impl<'a> CompoundExecutor<'a> {
             self.last_request += 1;
             let refusal = self.admission.refusal(fop).or_else(|| self.server.check_boundary(self.admission, fop, &[]).err());
             let request =
-                position.step(index).request((self.route.conn, self.last_request), self.session, *through, fop.clone(), Bytes::new());
+                core_request(position.step(index), (self.route.conn, self.last_request), self.session, *through, fop.clone(), Bytes::new());
             missing += usize::from(refusal.is_none() && self.server.deliver(ReplicaEvent::Client(request)));
             answers.push_back(Err(refusal.unwrap_or(ReplicaError::Busy)));
         }

@@ -8,13 +8,14 @@
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Response, Route, Sink};
-use crate::compound::{Position, RESPONSE_TIMEOUT, split_payload};
+use crate::compound::{RESPONSE_TIMEOUT, core_request, split_payload};
 use crate::leases::Permit;
 use crate::outbox::Outbox;
 use crate::transport::Message;
 use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
 use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
+use brickraft_vocabulary::internal::envelope::Position;
 use brickraft_vocabulary::session::Conditions;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
@@ -189,7 +190,7 @@ impl<'a> Pipeline<'a> {
             }
             self.collector.state.borrow_mut().in_flight += 1;
             let refusal = refusal.or_else(|| {
-                let request = position.request((self.route.conn, number), self.session, Through::default(), fop.clone(), data);
+                let request = core_request(position, (self.route.conn, number), self.session, Through::default(), fop.clone(), data);
                 (!self.server.deliver(ReplicaEvent::Client(ClientRequest { time: Some(*time), ..request }))).then_some(ReplicaError::Busy)
             });
             if let Some(refusal) = refusal {

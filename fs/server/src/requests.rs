@@ -5,7 +5,7 @@
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Sink};
-use crate::compound::{CompoundExecutor, Position};
+use crate::compound::{CompoundExecutor, core_request};
 use crate::flow_control::Window;
 use crate::leases::{Operations, Permit};
 use crate::outbox::Outbox;
@@ -18,15 +18,14 @@ use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
 use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
+use brickraft_vocabulary::internal::envelope::{Envelope, Request};
 use brickraft_vocabulary::internal::inspect::Inspect;
-use brickraft_vocabulary::leases::LeaseRequest;
 use brickraft_vocabulary::level::FormatLevel;
-use brickraft_vocabulary::session::{Conditions, SessionRequest, Tagged};
+use brickraft_vocabulary::session::Tagged;
 use brickraft_vocabulary::snapshot::STILL_SAVING;
 use brickraft_vocabulary::steps::{Step, fits};
-use brickraft_vocabulary::user_groups;
 use brickraft_vocabulary::volume::Through;
-use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, HAS_PROJECTS, NoAtime, ServerMessage, VERSION};
+use brickraft_vocabulary::wire::{ClientHello, FEATURES, HAS_PROJECTS, ServerMessage, VERSION};
 use bytes::Bytes;
 use serde::Serialize;
 use std::cell::RefCell;
@@ -160,16 +159,6 @@ async fn write_responses(
     }
 }
 
-/// What a request carries beside its operations.
-struct Request {
-    id: u64,
-    user: Option<User>,
-    no_atime: NoAtime,
-    payload: Bytes,
-    leases: Option<LeaseRequest>,
-    conditions: Conditions,
-}
-
 /// Reads and dispatches the requests of one connection.
 struct Reader<'a> {
     server: &'a Rc<BrickServer>,
@@ -199,41 +188,36 @@ impl<'a> Reader<'a> {
 
     /// Breaks when the mount ends its session.
     async fn dispatch(&mut self, Message { id, head, payload }: Message) -> io::Result<ControlFlow<()>> {
-        if let (Some(request), _) = SessionRequest::split(&head).map_err(|e| invalid("session request", e))? {
-            let reply = Box::pin(self.server.answer_session_request(self.admission, self.session, request)).await;
-            self.responses.push(Message { id, head: reply.encode().into(), payload: Bytes::new() });
-            return Ok(ControlFlow::Continue(()));
-        }
-        let (conditions, head) = Conditions::split(&head).map_err(|e| invalid("conditions", e))?;
-        let (leases, head) = LeaseRequest::decode(head).map_err(|e| invalid("lease request", e))?;
-        let (message, Behind { hold, user }, no_atime) = ClientMessage::read_with(head).map_err(|e| invalid("request", e))?;
-        let request = Request { id, user, no_atime, payload, leases, conditions: conditions.unwrap_or_default() };
-        if self.admission.squashes() {
-            self.executor().groups = user_groups::decode(head);
-        }
-        if matches!(message, ClientMessage::Alone | ClientMessage::Here) {
-            self.server.admit_writer(self.session, self.admission.host()).await;
-        }
-        match message {
-            ClientMessage::Op { op, acked, retry, epoch, fence, fop } => {
-                self.operation(request, Position { op, acked, retry, epoch }, Through { fence, hold }, fop).await;
+        let request = Request::decode(&head).map_err(|e| invalid("request", e))?;
+        match &request {
+            Request::Operation(envelope, ..) | Request::Compound(envelope, _) | Request::Pipelined(envelope, _)
+                if self.admission.squashes() =>
+            {
+                self.executor().groups = envelope.groups();
             }
-            ClientMessage::Several { first, acked, retry, epoch, steps } => {
+            Request::RenewExclusive | Request::RenewLeases => self.server.admit_writer(self.session, self.admission.host()).await,
+            _ => {}
+        }
+        match request {
+            Request::Operation(envelope, through, fop) => self.operation((id, payload), envelope, through, fop).await,
+            Request::Compound(envelope, steps) => {
                 self.pipeline().restart().await;
-                self.compound(request, Position { op: first, acked, retry, epoch }, &steps).await;
+                self.compound((id, payload), envelope, &steps).await;
             }
-            ClientMessage::Following { first, acked, epoch, steps } => {
-                self.compound(request, Position { op: first, acked, retry: false, epoch }, &steps).await;
+            Request::Pipelined(envelope, steps) => self.compound((id, payload), envelope, &steps).await,
+            Request::Session(request) => {
+                let reply = Box::pin(self.server.answer_session_request(self.admission, self.session, request)).await;
+                self.responses.push(Message { id, head: reply.encode().into(), payload: Bytes::new() });
             }
-            ClientMessage::Session { version, features } => {
+            Request::Negotiate { version, features } => {
                 tracing::debug!(version, features, "the mount's protocol");
                 self.admission.report_features(features);
                 self.reply_with_projects(id, Reply::Session { version: VERSION, features: FEATURES });
             }
-            ClientMessage::Alone | ClientMessage::Here if self.server.roster.is_in_use() => self.reply(id, Err(ReplicaError::Busy)),
-            ClientMessage::Alone => self.reply(id, if self.grant_exclusive() { Ok(Reply::Done) } else { Err(ReplicaError::Busy) }),
-            ClientMessage::Here => self.renew_leases(id),
-            ClientMessage::Goodbye => {
+            Request::RenewExclusive | Request::RenewLeases if self.server.roster.is_in_use() => self.reply(id, Err(ReplicaError::Busy)),
+            Request::RenewExclusive => self.reply(id, if self.grant_exclusive() { Ok(Reply::Done) } else { Err(ReplicaError::Busy) }),
+            Request::RenewLeases => self.renew_leases(id),
+            Request::Goodbye => {
                 self.server.sessions.borrow_mut().goodbye(self.session);
                 self.server.leases.release(|table| table.leave(self.session));
                 self.server.end_session(self.session);
@@ -304,8 +288,8 @@ impl<'a> Reader<'a> {
         self.reply_with_projects(id, if self.grant_exclusive() { Reply::Done } else { Reply::Term(term) });
     }
 
-    async fn operation(&mut self, request: Request, position: Position, through: Through, fop: Fop) {
-        let Request { id, user, no_atime, payload, conditions, .. } = request;
+    async fn operation(&mut self, (id, payload): (u64, Bytes), envelope: Envelope<'_>, through: Through, fop: Fop) {
+        let Envelope { position, user, no_atime, conditions, .. } = envelope;
         self.window.reserve(id, fop.answer_bytes());
         if let Some(refusal) = self.admission.refusal(&fop) {
             return self.reply(id, Err(refusal));
@@ -338,14 +322,14 @@ impl<'a> Reader<'a> {
         if permit.has_changes() {
             self.permits.borrow_mut().insert(id, permit);
         }
-        let request = position.request((self.conn, id), self.session, through, fop, payload);
+        let request = core_request(position, (self.conn, id), self.session, through, fop, payload);
         if !self.server.deliver(ReplicaEvent::Client(request)) {
             self.reply(id, Err(ReplicaError::Busy));
         }
     }
 
-    async fn compound(&mut self, request: Request, position: Position, steps: &[Step]) {
-        let Request { id, user, no_atime, payload, mut leases, conditions } = request;
+    async fn compound(&mut self, (id, payload): (u64, Bytes), envelope: Envelope<'_>, steps: &[Step]) {
+        let Envelope { position, user, no_atime, mut leases, conditions, .. } = envelope;
         leases.iter_mut().for_each(|leases| self.server.restrict_leases(self.admission, self.session, leases));
         let planned = Operations::compound(steps, leases.as_ref().filter(|_| !position.retry)).under(conditions);
         let fops = steps.iter().filter_map(Step::fop);

@@ -1,8 +1,6 @@
 //! What a mount and a brick say to each other, and how bricks greet each other (FORMAT.md, "brick protocol").
 //!
-//! A [`ClientMessage`] carries [`Step`]s and [`Fop`]s. These enums are released and cannot grow, so three kinds of request have types of their
-//! own: a [`Piece`](crate::copy::Piece) of a copy, a [`SizeOp`](crate::stripe::SizeOp), and a server's
-//! [`Inspect`](crate::internal::inspect::Inspect). `compat` has their encodings.
+//! These enums are released and cannot grow. [`Request`](crate::internal::envelope::Request) lists all that a mount can ask.
 
 use crate::caller::User;
 use crate::fop::{Bucket, Errno, Fop, Gfid, Reply, TimeSpec};

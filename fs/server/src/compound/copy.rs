@@ -1,10 +1,11 @@
 //! Executes copies within the group ([`brickraft_vocabulary::copy`]).
 
-use super::{CompoundExecutor, Position, split_payload};
+use super::{CompoundExecutor, split_payload};
 use brickraft_brick::replica::ReplicaError;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::copy::{Piece, checksum};
 use brickraft_vocabulary::fop::{Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::internal::envelope::Position;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::SeveralAnswer;

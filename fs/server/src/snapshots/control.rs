@@ -4,11 +4,12 @@ use super::barrier::{Outcome, Stage};
 use super::job::Job;
 use super::{except, markers};
 use crate::brick::{BrickServer, Sink};
-use crate::compound::Position;
+use crate::compound::core_request;
 use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
 use brickraft_driver::mutation::SnapshotMutation;
 use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
+use brickraft_vocabulary::internal::envelope::Position;
 use brickraft_vocabulary::snapshot::{Cut, Marker, MarkerState};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::LEASE;
@@ -71,9 +72,20 @@ impl BrickServer {
     /// # Errors
     /// The reason, for the operator. Part of the call may have taken effect.
     pub async fn control_snapshots(self: &Rc<Self>, epoch: u64, call: SnapshotCall) -> Result<SnapshotReport, String> {
+        self.control_snapshots_with_errno(epoch, call).await.map_err(|(why, _)| why)
+    }
+
+    /// The same, with the file system's error if that is the reason.
+    #[doc(hidden)]
+    pub async fn control_snapshots_with_errno(
+        self: &Rc<Self>,
+        epoch: u64,
+        call: SnapshotCall,
+    ) -> Result<SnapshotReport, (String, Option<Errno>)> {
         Box::pin(self.control(epoch, call)).await.map_err(|e| match e.downcast_ref() {
-            Some(ReplicaError::Busy) => "it is starting, healing or failing over".to_owned(),
-            _ => e.to_string(),
+            Some(ReplicaError::Busy) => ("it is starting, healing or failing over".to_owned(), None),
+            Some(ReplicaError::Errno(errno)) => (e.to_string(), Some(*errno)),
+            _ => (e.to_string(), e.downcast_ref().copied()),
         })
     }
 
@@ -125,7 +137,7 @@ impl BrickServer {
         let (sink, mut responses) = tokio::sync::mpsc::unbounded_channel();
         let (route, sync) = (self.route(Sink::Local(sink)), Fop::Fsync { gfid: Gfid::FAR, data_only: true });
         let position = Position { epoch, ..Position::default() };
-        self.deliver(ReplicaEvent::Client(position.request((route.conn, 0), 0, Through::default(), sync, Bytes::new())));
+        self.deliver(ReplicaEvent::Client(core_request(position, (route.conn, 0), 0, Through::default(), sync, Bytes::new())));
         loop {
             if let Ok(Some(response)) = task::timeout(LEASE, responses.recv()).await {
                 return response.result.map(drop);

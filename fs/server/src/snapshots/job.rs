@@ -2,11 +2,12 @@
 
 use super::{Res, error, except};
 use crate::brick::{BrickServer, Sink};
-use crate::compound::Position;
+use crate::compound::core_request;
 use brickraft_brick::replica::{ClientRequest, Markers, ReplicaError, ReplicaEvent, SnapshotView, Tenure, is_change};
 use brickraft_driver::{now, since, task};
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::intent::UNCACHED;
+use brickraft_vocabulary::internal::envelope::Position;
 use brickraft_vocabulary::snapshot::layout::{Version, cut_dir, new_gfid, object_name, past_dir};
 use brickraft_vocabulary::snapshot::{Cut, record};
 use brickraft_vocabulary::volume::Through;
@@ -273,7 +274,7 @@ impl Job {
         for (number, (fop, payload)) in (0..).zip(requests) {
             // Reads are about the object itself, whatever its layout.
             let through = Through { fence: if is_change(fop) { 0 } else { UNCACHED }, hold: 0 };
-            let request = position.request((route.conn, number), 0, through, fop.clone(), payload.clone());
+            let request = core_request(position, (route.conn, number), 0, through, fop.clone(), payload.clone());
             self.server.deliver(ReplicaEvent::Client(ClientRequest { time: self.purpose, ..request }));
         }
         let (mut results, mut missing) = (vec![Err(ReplicaError::Busy); requests.len()], requests.len());
