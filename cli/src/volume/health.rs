@@ -9,7 +9,6 @@ use crate::progress::Reading;
 use anyhow::{Result, anyhow, bail};
 use brickraft_fs::replica::{BrickId, GroupInfo, HealInfo};
 use brickraft_management::protocol::{Ask, HealReport, VolumeStatusReport};
-use std::cell::OnceCell;
 use std::time::Duration;
 
 pub(super) fn status(c: &Context_, name: Option<&String>) -> Result<()> {
@@ -73,12 +72,14 @@ pub(super) fn heal(c: &Context_, name: &str, words: &[String], wait: bool) -> Re
 /// Stays until all copies are in sync and none is being compared, and shows them then. It fails if that needs an operator.
 fn follow(c: &Context_, report: HealReport) -> Result<()> {
     let (what, ask) = (format!("heal {}", report.name), Ask::VolumeHealInfo { name: report.name.clone() });
-    let (stuck, obstacle) = (StuckBricks::default(), OnceCell::new());
-    let is_blocked = |r: &HealReport| blocked_by_disk(r).or_else(|| stuck.find(c, &r.name)).map(|why| obstacle.set(why)).is_some();
-    let report = until_over(c, &what, (&ask, report), |r| unfinished(r).filter(|_| !is_blocked(r)))?;
-    if let Some(why) = obstacle.get() {
-        bail!("volume heal: {}: {why}", report.name);
-    }
+    let stuck = StuckBricks::default();
+    let report = until_over(c, &what, (&ask, report), |r| {
+        let Some(reading) = unfinished(r) else { return Ok(None) };
+        match blocked_by_disk(r).or_else(|| stuck.find(c, &r.name)) {
+            Some(why) => bail!("volume heal: {}: {why}", r.name),
+            None => Ok(Some(reading)),
+        }
+    })?;
     c.print.show(&report, heal_text);
     Ok(())
 }

@@ -11,7 +11,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use brickraft_fs::volume::rebalance::{Rebalance, RebalanceState, needs_operator};
 use brickraft_management::protocol::{Ask, RebalanceReport};
 use serde_json::Value;
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 /// `--wait` fails once damage has blocked a rebalance for this long, which includes a second attempt.
@@ -59,20 +59,22 @@ pub(super) fn status(c: &Context_, name: &str, wait: bool) -> Result<()> {
     let ask = Ask::VolumeRebalanceStatus { name: name.to_owned() };
     let mut report: RebalanceReport = c.ask(&ask).map_err(|e| anyhow!("volume rebalance: {name}: failed: {e}"))?;
     if wait {
-        let (progress, stuck, obstacle) = (Cell::new(((0, false), Instant::now())), StuckBricks::default(), OnceCell::new());
-        let is_blocked = |r: &Rebalance| {
+        let (progress, stuck) = (Cell::new(((0, false), Instant::now())), StuckBricks::default());
+        let obstacle = |r: &Rebalance| {
             let state = (r.buckets, r.why.is_some());
             progress.update(|last| if last.0 == state { last } else { (state, Instant::now()) });
             // A mover that cannot start gives no reason.
             let unhealed = || blocked_by_disk(&c.ask(&Ask::VolumeHealInfo { name: name.to_owned() }).ok()?);
             let find = || r.why.clone().filter(|why| needs_operator(why)).or_else(|| stuck.find(c, name)).or_else(unhealed);
-            (progress.get().1.elapsed() > BLOCKED_MAX).then(find).flatten().map(|why| obstacle.set(why)).is_some()
+            (progress.get().1.elapsed() > BLOCKED_MAX).then(find).flatten()
         };
-        let unfinished = |report: &RebalanceReport| unfinished(&report.rebalance).filter(|_| !is_blocked(&report.rebalance));
-        report = until_over(c, &format!("rebalance {name}"), (&ask, report), unfinished)?;
-        if let Some(why) = obstacle.get() {
-            bail!("volume rebalance: {name}: blocked: {why}. It then continues by itself");
-        }
+        report = until_over(c, &format!("rebalance {name}"), (&ask, report), |report| {
+            let Some(reading) = unfinished(&report.rebalance) else { return Ok(None) };
+            match obstacle(&report.rebalance) {
+                Some(why) => bail!("volume rebalance: {name}: blocked: {why}. It then continues by itself"),
+                None => Ok(Some(reading)),
+            }
+        })?;
         let is_complete = report.rebalance.state == RebalanceState::Completed;
         ensure!(is_complete, "volume rebalance: {name}: stopped before completion; `start` resumes it");
     }

@@ -65,7 +65,7 @@ fn follow(c: &Context_, first: &HealReport) -> Result<HealReport> {
         let wait = waits.into_iter().find(|(is_due, limit, _)| report.groups.iter().any(is_due) && last_running.get().elapsed() < *limit);
         wait.map(|(_, _, note)| Reading { note: note.into(), ..Reading::default() })
     };
-    until_over(c, &format!("scrub {name}"), (&Ask::VolumeHealInfo { name: name.clone() }, first.clone()), unfinished)
+    until_over(c, &format!("scrub {name}"), (&Ask::VolumeHealInfo { name: name.clone() }, first.clone()), |report| Ok(unfinished(report)))
 }
 
 fn running(group: &GroupInfo) -> Option<&HealInfo> {

@@ -52,12 +52,12 @@ impl StuckBricks {
     }
 }
 
-/// Asks again and again, until `unfinished` finds nothing under way in a report. That report.
+/// Asks again and again, until `unfinished` finds nothing under way in a report, or an obstacle. That report.
 pub(super) fn until_over<T: DeserializeOwned>(
     c: &Context_,
     what: &str,
     (ask, report): (&Ask, T),
-    unfinished: impl Fn(&T) -> Option<Reading>,
+    unfinished: impl Fn(&T) -> Result<Option<Reading>>,
 ) -> Result<T> {
     poll_until_over(what, (|| c.ask(ask), report), unfinished)
 }
@@ -66,10 +66,10 @@ pub(super) fn until_over<T: DeserializeOwned>(
 pub(super) fn poll_until_over<T, E: std::fmt::Display>(
     what: &str,
     (poll, mut report): (impl Fn() -> Result<T, E>, T),
-    unfinished: impl Fn(&T) -> Option<Reading>,
+    unfinished: impl Fn(&T) -> Result<Option<Reading>>,
 ) -> Result<T> {
     let (progress, mut heard) = (Progress::new(what), Instant::now());
-    while let Some(reading) = unfinished(&report) {
+    while let Some(reading) = unfinished(&report)? {
         progress.tell(|| reading);
         std::thread::sleep(PAUSE);
         match poll() {

@@ -95,7 +95,7 @@ fn send(c: &Context_, request: &JobRequest, waits: bool) -> Result<Vec<Job>> {
         let (request, id) = (JobRequest::SnapshotJobs { target: Some(job.target.clone()) }, job.id.clone());
         let poll = || ask(&request)?.pop().filter(|job| job.id == id).context("its record was replaced");
         let unfinished = |job: &Job| (waits && !job.is_finished()).then(|| Reading { note: progress_text(job), ..Reading::default() });
-        poll_until_over(&job.target.clone(), (poll, job), unfinished)
+        poll_until_over(&job.target.clone(), (poll, job), |job| Ok(unfinished(job)))
     };
     ask(request)?.into_iter().map(follow).collect()
 }
