@@ -3,7 +3,7 @@
 use crate::node::bricks::Bricks;
 use crate::node::context::{Context, select, value};
 use crate::node::controllers::snapshots::coordinator::Coordinator;
-use crate::node::controllers::snapshots::groups::BrickRequest;
+use crate::node::controllers::snapshots::groups::{BrickRequest, Refusal};
 use crate::node::controllers::snapshots::{create, current_view, delete, with_all_holds};
 use crate::snapshot::{SnapshotRecord, SnapshotRequest};
 use anyhow::{Context as _, Error, Result, bail};
@@ -41,8 +41,12 @@ impl SnapshotCommands {
     }
 
     pub async fn call_brick(&self, request: Value) -> Result<Value> {
-        let BrickRequest::BrickSnapshots { brick, epoch, call } = serde_json::from_value(request)?;
-        let report = self.bricks.run(brick, async move |server| server.control_snapshots(epoch, call).await).await;
-        value(report.context("the brick is offline")?.map_err(Error::msg)?)
+        let BrickRequest::BrickSnapshots { brick, epoch, call, takes_refusal } = serde_json::from_value(request)?;
+        let report = self.bricks.run(brick, async move |server| server.control_snapshots_with_errno(epoch, call).await).await;
+        match report.context("the brick is offline")? {
+            Ok(report) => value(report),
+            Err((_, Some(errno))) if takes_refusal => value(Refusal { errno }),
+            Err((why, _)) => Err(Error::msg(why)),
+        }
     }
 }

@@ -24,12 +24,6 @@ pub fn is_permanent(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Gives a brick's refusal its type again: the management protocol carries only the text.
-pub fn typed_refusal(refusal: anyhow::Error) -> anyhow::Error {
-    let text = format!("{refusal:#}");
-    if DAMAGE.iter().any(|errno| text.contains(&errno.to_string())) { Permanent(refusal).into() } else { refusal }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -40,7 +34,6 @@ mod tests {
         let of = |errno| [Error::new(errno), Trouble::Refused(errno).into(), ApplyError::Failed("read".into(), errno).into()];
         for (errno, expected) in [(Errno::EIO, true), (Errno::ENOTCONN, false), (Errno::ENOSPC, false)] {
             assert_eq!(of(errno).map(|error| is_permanent(&error.context("label"))), [expected; 3], "{errno}");
-            assert_eq!(is_permanent(&typed_refusal(anyhow!("list: {errno}"))), expected, "{errno}");
         }
         assert!(!is_permanent(&anyhow!("{}", Errno::EIO)));
     }
