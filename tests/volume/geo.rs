@@ -136,6 +136,32 @@ fn a_second_site_takes_over_and_hands_back_without_a_full_copy() {
 }
 
 #[test]
+fn both_sides_show_how_far_a_long_round_is() {
+    const MIB: u64 = 1 << 20;
+    let lab = two_sites();
+    let [h1, h2] = &lab.hosts[..] else { panic!("two hosts") };
+    // A new striped file with two names, and new data in an old one. The hole does not count.
+    sh(
+        h1,
+        "mnt",
+        "mkdir d; yes | head -c 200M > d/new; ln d/new link; yes | head -c 100M >> a/big; truncate -s 9G hole; rm -r c; sync -f .",
+    );
+    sh(h1, ".", "tc qdisc add dev eth0 root tbf rate 64mbit burst 256k latency 1s");
+    geo(h1, "rep config interval 1s");
+    let estimated = |host: &Host| {
+        wait_for("an estimate", HEAL, || {
+            let jobs = host.json(&["jobs"]);
+            jobs["jobs"].as_array()?.iter().find(|job| job["name"] == "geo-replication" && job["left_s"].is_u64()).cloned()
+        })
+    };
+    let at_target = estimated(h2);
+    assert!(bytes(&at_target, "percent").abs_diff(100 * bytes(&at_target, "bytes") / (300 * MIB)) <= 5, "{at_target}");
+    assert!((1..100).contains(&bytes(&estimated(h1), "percent")));
+    unthrottle(h1);
+    geo(h1, "rep sync");
+}
+
+#[test]
 fn rounds_resume_and_the_credential_can_only_receive() {
     let mut lab = two_sites();
     lab.hosts[1].ok(&words("volume snapshot create own copy no-timestamp"));

@@ -2,7 +2,7 @@
 
 mod session;
 
-pub use session::{Peer, Point, Position, Role, Round, Schedule, Session, SyncState, Verdict};
+pub use session::{Forecast, Peer, Point, Position, Role, Round, Schedule, Session, SyncState, Verdict};
 
 use crate::internal::request::send;
 use crate::protocol::{ANSWER_TIMEOUT, AskError, Secret};
@@ -126,6 +126,8 @@ pub enum Outcome {
     Running {
         objects: u64,
         has_recovered: bool,
+        #[serde(default)]
+        forecast: Forecast,
     },
     Received(Position),
     Verified(Verdict),

@@ -68,6 +68,10 @@ pub struct Job {
     pub progress: Progress,
     /// Why its last attempt has stopped.
     pub error: Option<String>,
+    /// That error stays until an operator or a repair removes its cause.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_error_permanent: bool,
     /// When it was requested, in seconds since 1970.
     pub started: u64,
     /// When it ended.
@@ -95,6 +99,7 @@ impl Job {
             state: JobState::Running,
             progress: Progress::default(),
             error: None,
+            is_error_permanent: false,
             started,
             finished: None,
             restored: None,

@@ -99,12 +99,21 @@ pub struct Point {
     pub time: u64,
 }
 
+/// The target's estimate of how far a round is, once it has one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Forecast {
+    pub percent: Option<u64>,
+    pub left_s: Option<u64>,
+}
+
 /// An unfinished round.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Round {
     pub snapshot: Point,
     pub bytes: u64,
     pub objects: u64,
+    #[serde(default)]
+    pub forecast: Forecast,
     /// At the source: the newest revision of a project's record before the snapshot.
     pub revision: u64,
     /// It is being given up, and must not be resumed.
@@ -174,6 +183,9 @@ pub struct Session {
     pub last_round_bytes: u64,
     pub total_bytes: u64,
     pub error: Option<String>,
+    /// That error stays until an operator or a repair removes its cause.
+    #[serde(default)]
+    pub is_error_permanent: bool,
 }
 
 impl Session {

@@ -16,6 +16,12 @@ pub struct Progress {
     pub objects: u64,
     /// Bytes that were read from the source.
     pub bytes: u64,
+    /// An estimate of the share that is done. There is one from about 10 s after the start until the end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub percent: Option<u64>,
+    /// The same for the seconds that are left.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_s: Option<u64>,
 }
 
 /// The position of an applier in one [`Plan`](super::Plan). The default is the start.
@@ -25,6 +31,9 @@ pub struct Cursor {
     pub progress: Progress,
     /// The projects whose objects have got another label.
     pub relabelled: BTreeSet<ProjectId>,
+    /// The work of the whole plan, in the unit of `estimate`.
+    #[serde(default)]
+    pub(super) total: Option<u64>,
     pub(super) pass: Pass,
     /// From here on this pass has not asked for changed buckets yet.
     pub(super) next_bucket: Option<Bucket>,

@@ -42,7 +42,7 @@ pub(super) fn fill(run: &mut Run<'_>, batch: Vec<Fill>) -> Res {
 }
 
 /// The chunks that a file needs.
-fn chunks(object: &Object) -> Res<BTreeSet<Gfid>> {
+pub(super) fn chunks(object: &Object) -> Res<BTreeSet<Gfid>> {
     let Some(value) = object.xattr(XATTR_LAYOUT) else { return Ok(BTreeSet::new()) };
     Ok(Layout::decode(value, object.attr.size).map_err(|e| unreadable(object.attr.gfid, e))?.0.chunks().collect())
 }

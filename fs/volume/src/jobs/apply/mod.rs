@@ -19,6 +19,7 @@ mod content;
 mod cursor;
 mod detach;
 mod diff;
+mod estimate;
 mod fill;
 mod source;
 mod space;

@@ -1,6 +1,7 @@
 //! Finds the work of each pass, hands it out in batches, and stores the cursor.
 
 use super::cursor::{Base, Cursor, Fill, Listing, Pass};
+use super::estimate::Estimator;
 use super::source::{Reader, unreadable};
 use super::target::{Name, Target, leave, lookup};
 use super::{ApplyError, Observer, Plan, Res, Source, attach, detach, fill};
@@ -21,7 +22,7 @@ const PAGES_MAX: usize = 256;
 /// A cursor with more directories or files does not fit into the store. A later one is stored instead.
 const STORED_MAX: usize = 4096;
 /// A source that leads to more directories at once is faulty.
-const PENDING_MAX: usize = 1 << 22;
+pub(super) const PENDING_MAX: usize = 1 << 22;
 
 /// Names, with what they stand for.
 pub(super) type Names = BTreeMap<Name, query::Target>;
@@ -33,6 +34,7 @@ pub(super) struct Run<'a> {
     pub target: &'a mut Target,
     pub cursor: Cursor,
     pub observer: &'a mut dyn Observer,
+    estimator: Estimator,
     last_checkpoint: Instant,
     /// Pages to ask for next. Those that do not fit into a batch are asked for again.
     width: usize,
@@ -58,8 +60,8 @@ impl Plan {
 impl<'a> Run<'a> {
     pub fn start(target: &'a mut Target, source: Arc<dyn Source>, plan: Plan, cursor: Cursor, observer: &'a mut dyn Observer) -> Res<Self> {
         target.await_claim()?;
-        let source = Reader { source, derivation: plan.derivation };
-        Ok(Self { plan, source, target, cursor, observer, last_checkpoint: now(), width: PAGES_MAX / 2 })
+        let (source, estimator) = (Reader { source, derivation: plan.derivation }, Estimator::new(plan, &cursor));
+        Ok(Self { plan, source, target, cursor, observer, estimator, last_checkpoint: now(), width: PAGES_MAX / 2 })
     }
 
     /// A run that removes the parked directories in its cursor, with all that the target has below them.
@@ -103,6 +105,7 @@ impl<'a> Run<'a> {
                 return Ok(());
             }
             if since(self.last_checkpoint) >= CHECKPOINT_INTERVAL && self.cursor.dirs.len().max(self.cursor.fills.len()) <= STORED_MAX {
+                self.estimator.update(&self.source, self.plan, &mut self.cursor);
                 self.checkpoint()?;
             }
         }
@@ -133,6 +136,9 @@ impl<'a> Run<'a> {
             (Pass::Attach, Some(_)) => Pass::Update,
             _ => Pass::Done,
         };
+        if cursor.is_done() {
+            (cursor.progress.percent, cursor.progress.left_s) = (None, None);
+        }
         cursor.next_bucket = plan.from.filter(|_| !cursor.is_done()).map(|_| Bucket(0));
         if cursor.is_done() || cursor.progress.names > 0 { self.checkpoint() } else { Ok(()) }
     }

@@ -4,23 +4,27 @@ use crate::geo;
 use crate::node::context::clock_s;
 use crate::node::controllers::walks::check_progress;
 use crate::records::{ClusterView, VolumeRecord};
-use crate::snapshot_job::{Job, JobKind, JobState};
+use crate::snapshot_job::{Job, JobKind, JobState, Progress};
 use crate::survey::{Heal, Move, Survey};
 use brickraft_management_protocol::internal::jobs::{JobError, JobStatus};
 use brickraft_volume::rebalance::{RebalanceState, needs_operator};
 
 /// A record keeps an error only until the next attempt makes progress.
-fn job(name: &str, volume: &str, error: Option<String>) -> JobStatus {
-    let state = if error.is_some() { JobStatus::FAILING } else { JobStatus::RUNNING }.to_owned();
-    let last_error = error.map(|text| JobError { is_permanent: needs_operator(&text), text, ..JobError::default() });
+fn job(name: &str, volume: &str, last_error: Option<JobError>) -> JobStatus {
+    let state = if last_error.is_some() { JobStatus::FAILING } else { JobStatus::RUNNING }.to_owned();
     JobStatus { name: name.to_owned(), volume: Some(volume.to_owned()), state, last_error, ..JobStatus::default() }
+}
+
+fn error(text: Option<&str>, is_permanent: bool) -> Option<JobError> {
+    text.map(|text| JobError { text: text.to_owned(), is_permanent, ..JobError::default() })
 }
 
 /// Rebalances, checks, restores, clones and geo-replication sessions.
 pub fn recorded(view: &ClusterView) -> Vec<JobStatus> {
     let of_volumes = view.volumes.values().flat_map(|volume| [rebalance(volume), check(view, volume)]).flatten();
     let copies = view.snapshot_jobs.values().filter(|job| !job.is_finished()).map(restore_or_clone);
-    of_volumes.chain(copies).chain(geo::statuses(view, clock_s()).into_iter().map(geo_replication)).collect()
+    let sessions = view.volumes.values().filter_map(|volume| Some(geo_replication(&volume.name, view.geo.get(&volume.id)?)));
+    of_volumes.chain(copies).chain(sessions).collect()
 }
 
 /// The heals and scrubs of all bricks.
@@ -41,7 +45,8 @@ fn rebalance(volume: &VolumeRecord) -> Option<JobStatus> {
     let running = volume.rebalance.as_ref().filter(|rebalance| rebalance.state == RebalanceState::Running)?;
     let Move { files, bytes, percent, left_s, why, .. } = Move::of(running, Vec::new());
     let name = if running.emptied.is_empty() { "rebalance" } else { "remove-brick" };
-    Some(JobStatus { percent: Some(percent), left_s, objects: Some(files), bytes: Some(bytes), ..job(name, &volume.name, why) })
+    let status = job(name, &volume.name, error(why.as_deref(), why.as_deref().is_some_and(needs_operator)));
+    Some(JobStatus { percent: Some(percent), left_s, objects: Some(files), bytes: Some(bytes), ..status })
 }
 
 fn check(view: &ClusterView, volume: &VolumeRecord) -> Option<JobStatus> {
@@ -50,26 +55,28 @@ fn check(view: &ClusterView, volume: &VolumeRecord) -> Option<JobStatus> {
     let left_s = slowest.and_then(|slowest| slowest.time_left()).map(|left| left.as_secs());
     // Its thread is a service, which knows whether the error lasts.
     let state = if running.why.is_some() { JobStatus::RETRYING } else { JobStatus::RUNNING }.to_owned();
-    Some(JobStatus { state, percent, left_s, ..job("check", &volume.name, running.why.clone()) })
+    Some(JobStatus { state, percent, left_s, ..job("check", &volume.name, error(running.why.as_deref(), false)) })
 }
 
 fn restore_or_clone(copy: &Job) -> JobStatus {
     let name = if copy.kind == JobKind::Clone { "clone" } else { "restore" };
-    let mut status = job(name, copy.target_volume(), copy.error.clone());
+    let mut status = job(name, copy.target_volume(), error(copy.error.as_deref(), copy.is_error_permanent));
     if copy.state == JobState::Cancelling && copy.error.is_none() {
         "cancelling".clone_into(&mut status.state);
     }
-    JobStatus { path: Some(copy.target.clone()), objects: Some(copy.progress.objects), bytes: Some(copy.progress.bytes), ..status }
+    let Progress { objects, bytes, percent, left_s, .. } = copy.progress;
+    // The estimate is that of the copy, not of its undo.
+    let (percent, left_s) = if copy.state == JobState::Running { (percent, left_s.filter(|_| copy.error.is_none())) } else { (None, None) };
+    JobStatus { path: Some(copy.target.clone()), objects: Some(objects), bytes: Some(bytes), percent, left_s, ..status }
 }
 
-fn geo_replication(session: geo::Status) -> JobStatus {
-    let mut status = job("geo-replication", &session.volume, session.error);
+fn geo_replication(volume: &str, session: &geo::Session) -> JobStatus {
+    let mut status = job("geo-replication", volume, error(session.error.as_deref(), session.is_error_permanent));
     if !status.is_failing() {
-        status.state = session.state.to_lowercase();
+        status.state = geo::Status::of(volume, session, clock_s()).state.to_lowercase();
     }
-    JobStatus {
-        objects: session.in_round.then_some(session.round_objects),
-        bytes: session.in_round.then_some(session.round_bytes),
-        ..status
-    }
+    let Some(round) = &session.round else { return status };
+    let geo::Forecast { percent, left_s } = if round.is_abandoned { geo::Forecast::default() } else { round.forecast };
+    let left_s = left_s.filter(|_| session.error.is_none() && (session.sends() || session.role == geo::Role::Target));
+    JobStatus { objects: Some(round.objects), bytes: Some(round.bytes), percent, left_s, ..status }
 }

@@ -4,7 +4,7 @@ use super::clients::{Reader, Writer};
 use super::quotas;
 use super::side::{Side, printable};
 use super::tunnel::{RemoteSource, Tunnel};
-use crate::geo::{Offer, Outcome, Point, Role, Round, Session, Verdict};
+use crate::geo::{Forecast, Offer, Outcome, Point, Role, Round, Session, Verdict};
 use crate::node::context::{PEER_ANSWER, Worker, clock_s};
 use crate::protocol::ANSWER_TIMEOUT;
 use crate::records::ClusterView;
@@ -51,13 +51,14 @@ impl Receivers {
             })
             .await?;
         let (number, (tunnel, source)) = (session.attempt, Tunnel::new());
-        let (tunnel, objects) = (Rc::new(tunnel), session.round.as_ref().map_or(0, |round| round.objects));
+        let (objects, forecast) = session.round.as_ref().map(|round| (round.objects, round.forecast)).unwrap_or_default();
+        let tunnel = Rc::new(tunnel);
         let attempt = Rc::new(Attempt {
             number,
             side: side.side(&side.volume_id, move |session| (session.role, session.attempt) == (Role::Target, number)),
             tunnel: Rc::downgrade(&tunnel),
             polled: Cell::new(now()),
-            outcome: watch::Sender::new(Ok(Outcome::Running { objects, has_recovered: false })),
+            outcome: watch::Sender::new(Ok(Outcome::Running { objects, has_recovered: false, forecast })),
         });
         let task = task::spawn(attempt.clone().run(offer, tunnel, source)).guard();
         self.0.borrow_mut().insert(side.volume_id.clone(), (attempt, task));
@@ -163,13 +164,16 @@ impl Attempt {
         let store = async |cursor: Cursor| {
             let (stored, bytes, objects, has_recovered) =
                 (serde_json::to_value(&cursor)?, tunnel.bytes.take(), cursor.progress.objects, cursor != start);
+            let forecast = Forecast { percent: cursor.progress.percent, left_s: cursor.progress.left_s };
             side.update(&|session| {
-                session.round.iter_mut().for_each(|round| (round.cursor, round.objects) = (Some(stored.clone()), objects));
+                if let Some(round) = &mut session.round {
+                    (round.cursor, round.objects, round.forecast) = (Some(stored.clone()), objects, forecast);
+                }
                 session.count(bytes);
                 session.error.take_if(|_| has_recovered);
             })
             .await?;
-            drop(self.outcome.send_replace(Ok(Outcome::Running { objects, has_recovered })));
+            drop(self.outcome.send_replace(Ok(Outcome::Running { objects, has_recovered, forecast })));
             Ok(())
         };
         writer.write(move |applier, observer| applier.apply(Arc::new(source), plan, first, observer), store).await?;

@@ -7,6 +7,7 @@ use super::side::{Side, printable};
 use super::tunnel::{self, LANES};
 use crate::geo::{Call, Offer, Outcome, Point, Position, Role, Round, Session, SyncState};
 use crate::node::context::clock_s;
+use crate::node::context::failure::is_permanent;
 use anyhow::{Context as _, Result, bail, ensure};
 use brickraft_vocabulary::snapshot::Cut;
 use brickraft_volume::apply::Source;
@@ -43,7 +44,8 @@ pub async fn step(side: &Side, known: &Session) -> Result<()> {
     } else if session.verifies {
         // It would start over, and rounds would wait for it again.
         if let Err(e) = verify(side, link, theirs, &session).await {
-            side.update(&|session| (session.verifies, session.error) = (false, Some(printable(&format!("verify: {e:#}"))))).await?;
+            let failure = (false, Some(printable(&format!("verify: {e:#}"))), is_permanent(&e));
+            side.update(&|session| (session.verifies, session.error, session.is_error_permanent) = failure.clone()).await?;
         }
     } else if is_due(&session) {
         send(side, link, theirs).await?;
@@ -103,8 +105,8 @@ async fn serve(side: &Side, mut link: Link<'_>, reader: &Reader, offer: Offer) -
             let (outcome, bytes) = (link.call(Call::Poll(attempt)).await?, lanes.bytes.take());
             side.update(&|session| {
                 session.count(bytes);
-                if let Outcome::Running { objects, has_recovered } = outcome {
-                    session.round.iter_mut().for_each(|round| round.objects = objects);
+                if let Outcome::Running { objects, has_recovered, forecast } = outcome {
+                    session.round.iter_mut().for_each(|round| (round.objects, round.forecast) = (objects, forecast));
                     session.error.take_if(|_| has_recovered);
                 }
             })

@@ -2,6 +2,7 @@
 
 use crate::address::is_wildcard;
 use crate::geo::{Point, Position, Role, Session, geo_key};
+use crate::node::context::failure::is_permanent;
 use crate::node::context::{Change, Context, Expect, TRIES_MAX, started, unchanged};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::snapshots;
@@ -118,7 +119,8 @@ impl Side {
     pub async fn report(&self, error: &Error) {
         let text = Some(printable(&format!("{error:#}")));
         let is_new = self.session(&self.cx.cluster.view()).is_ok_and(|session| session.error != text);
-        if is_new && self.update(&|session| session.error.clone_from(&text)).await.is_ok() {
+        let failure = (text.clone(), is_permanent(error));
+        if is_new && self.update(&|session| (session.error, session.is_error_permanent) = failure.clone()).await.is_ok() {
             tracing::warn!(volume = self.name().ok(), error = text, "geo-replication failed; will retry");
         }
     }

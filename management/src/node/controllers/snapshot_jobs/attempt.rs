@@ -4,6 +4,7 @@
 //! applier starts from exactly its state.
 
 use super::{Transaction, conflicts, cursor_key, has_claim, held_safety, reader_name, target};
+use crate::node::context::failure::is_permanent;
 use crate::node::context::{Change, PEER_ALIVE, TRIES_MAX, unchanged};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::snapshots::{create, find, hold};
@@ -31,8 +32,10 @@ type Ending = (JobState, Option<String>);
 pub fn run(network: Box<dyn Network>, assignment: &Assignment<JobState>, id: String) {
     let Some(state) = assignment.job() else { return };
     let mut attempt = Attempt { assignment, id, state, session: None };
-    let Some(error) = attempt.run(network).err().filter(|_| attempt.go_on()).map(|e| format!("{e:#}")) else { return };
+    let Some(failure) = attempt.run(network).err().filter(|_| attempt.go_on()) else { return };
+    let error = format!("{failure:#}");
     let _ = attempt.update(|view, mut job, transaction| {
+        job.is_error_permanent = is_permanent(&failure);
         if job.error.replace(error.clone()).as_ref() != Some(&error) {
             tracing::warn!("{job} is interrupted; will retry: {error}");
             transaction.put_job(view, &job);
@@ -69,7 +72,7 @@ impl Observer for Attempt<'_> {
 
     fn checkpoint(&mut self, cursor: &Cursor) -> Result<(), String> {
         let store = |view: &ClusterView, mut job: Job, transaction: &mut Transaction| {
-            (job.progress, job.error) = (cursor.progress, None);
+            (job.progress, job.error, job.is_error_permanent) = (cursor.progress, None, false);
             transaction.put_job(view, &job);
             transaction.changes.push(Change::Put(cursor_key(&job), serde_json::to_vec(cursor)?));
             Ok(())
