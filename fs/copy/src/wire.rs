@@ -99,6 +99,15 @@ impl Wire {
         id
     }
 
+    /// An id that no call will get.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reserve_id(&self) -> u64 {
+        let mut q = self.queues();
+        q.next_id += 1;
+        q.next_id
+    }
+
     /// Sends an encoded message and waits for its answer. `None` unless [`Self::allow_messages`] was called.
     #[doc(hidden)]
     pub async fn exchange(&self, side: Side, message: Bytes) -> Option<Bytes> {

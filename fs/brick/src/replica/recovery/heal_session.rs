@@ -1,12 +1,12 @@
-//! Runs a heal or a comparison between the primary and one other brick, and retransmits its calls.
+//! Runs a heal or a comparison between the primary and one other brick.
 
+use super::heal_calls::Calls;
 use crate::heal::request::Request;
 use crate::heal::{HealCall, SPREAD_MAX, Side, Step, Work, seals};
 use crate::replica::protocol::tasks::Waiter;
 use crate::replica::{BrickId, Cx, HealTag, LocalCopy, PeerMsg};
 use crate::store::Access;
 use crate::store::seals::SealCall;
-use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -47,7 +47,7 @@ impl Heals {
         let number = Arc::new(self.last);
         self.open.retain(|session| session.strong_count() > 0);
         self.open.push(Arc::downgrade(&number));
-        HealSession { peer, attempt, number, calls: BTreeMap::new(), deferred: BTreeMap::new(), prefetched: BTreeSet::new(), work }
+        HealSession { peer, attempt, number, calls: Calls::default(), deferred: BTreeMap::new(), prefetched: BTreeSet::new(), work }
     }
 
     /// All sessions below this number have ended.
@@ -89,8 +89,7 @@ pub struct HealSession<W: ?Sized> {
     pub peer: BrickId,
     attempt: u64,
     number: Arc<u64>,
-    /// Calls under way: what was sent, and when last. The work bounds their number.
-    calls: BTreeMap<u64, (Bytes, Time)>,
+    calls: Calls,
     /// Calls to this brick that wait for a prefetch, with their ids, by its token.
     deferred: BTreeMap<u64, (u64, HealCall)>,
     /// Ids of the calls whose prefetch has ended.
@@ -114,6 +113,7 @@ impl<W: Work + ?Sized> HealSession<W> {
                 self.work.retry_call(id, call);
             }
         }
+        self.send_lost(cx, heals);
         let wire = self.work.task().wire().clone();
         if cx.store.seals().is_some() {
             wire.allow_messages();
@@ -158,7 +158,7 @@ impl<W: Work + ?Sized> HealSession<W> {
     }
 
     fn send(&mut self, cx: &mut Cx, heals: &Heals, id: u64, payload: Bytes) {
-        self.calls.insert(id, (payload.clone(), cx.now));
+        self.calls.on_sent(cx.now, id, payload.clone());
         cx.send_with(self.peer, PeerMsg::Heal(HealTag { id, ..self.tag(cx, heals) }), payload);
     }
 
@@ -166,22 +166,27 @@ impl<W: Work + ?Sized> HealSession<W> {
         HealTag { epoch: cx.group.epoch, attempt: self.attempt, heal: *self.number, floor: heals.floor(), id: 0 }
     }
 
-    pub fn resend(&mut self, cx: &mut Cx, heals: &Heals) {
-        let (tag, now, timeout) = (self.tag(cx, heals), cx.now, cx.timing.retransmit);
-        for (&id, (call, sent)) in self.calls.iter_mut().filter(|(_, (_, sent))| now.since(*sent) >= timeout) {
-            *sent = now;
-            cx.send_with(self.peer, PeerMsg::Heal(HealTag { id, ..tag }), call.clone());
+    fn send_lost(&mut self, cx: &mut Cx, heals: &Heals) {
+        for (id, call) in self.calls.take_lost(cx.now) {
+            cx.send_with(self.peer, PeerMsg::Heal(HealTag { id, ..self.tag(cx, heals) }), call);
         }
     }
 
-    /// Returns whether the reply belongs to this session.
+    pub fn resend(&mut self, cx: &mut Cx, heals: &Heals) {
+        self.send_lost(cx, heals);
+        if let Some((id, probe)) = self.calls.next_probe(cx.now, cx.timing.retransmit, || self.work.task().wire().reserve_id()) {
+            cx.send_with(self.peer, PeerMsg::Heal(HealTag { id, ..self.tag(cx, heals) }), probe);
+        }
+    }
+
+    /// Returns whether the reply answers a call of this session. That to a probe shows no progress.
     pub fn on_reply(&mut self, HealReply { from, tag, payload }: &HealReply) -> bool {
         let is_ours = (*from, tag.attempt, tag.heal) == (self.peer, self.attempt, *self.number);
-        match is_ours.then(|| self.calls.remove(&tag.id)).flatten() {
-            Some((call, _)) if seals::decode(&call).is_some() => self.work.task().wire().put_answer(tag.id, payload.clone()),
+        match is_ours.then(|| self.calls.on_reply(tag.id)).flatten() {
+            Some(call) if seals::decode(&call).is_some() => self.work.task().wire().put_answer(tag.id, payload.clone()),
             Some(_) => self.work.on_return(tag.id, postcard::from_bytes(payload).unwrap_or(Err(Errno::EIO))),
             None => {}
         }
-        is_ours
+        is_ours && !self.calls.is_probe(tag.id)
     }
 }

@@ -3,6 +3,7 @@
 mod change_log;
 pub mod checkpoint;
 mod full_heal;
+mod heal_calls;
 pub mod heal_server;
 pub mod heal_session;
 pub mod history;

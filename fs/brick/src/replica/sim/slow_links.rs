@@ -1,10 +1,12 @@
-//! Ops that are queued on a slow link are not sent again. [`super::seeds`] covers those that are lost.
+//! Ops and heal calls that are queued on a slow link are not sent again. [`super::seeds`] covers those that are lost.
 
-use super::client::Client;
-use super::recipes::{begin, content, world, write};
+use super::client::{Client, create};
+use super::recipes::{act, begin, content, gfid, world, write};
 use super::world::ms;
+use crate::heal::HealCall;
 use crate::replica::{BrickId, PeerMsg};
 use brickraft_engine::types::Time;
+use brickraft_vocabulary::fop::{Fop, Gfid};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -13,7 +15,11 @@ const OP_TIME: Duration = Duration::from_millis(88);
 const WRITERS: usize = 8;
 const WRITES_EACH: usize = 10;
 
-/// Links between bricks that deliver in order, and take [`OP_TIME`] for each op.
+fn has_data(call: &HealCall) -> bool {
+    matches!(call, HealCall::Write { .. }) || matches!(call, HealCall::Batch(calls) if calls.iter().any(has_data))
+}
+
+/// Links between bricks that deliver in order, and take [`OP_TIME`] for each op, and for each message of a heal that has data.
 #[derive(Default)]
 pub struct SlowLinks {
     busy_until: BTreeMap<(BrickId, BrickId), Time>,
@@ -23,8 +29,9 @@ pub struct SlowLinks {
 
 impl SlowLinks {
     /// Queues a message, and returns the time until it arrives.
-    pub fn transmit(&mut self, now: Time, link: (BrickId, BrickId), msg: &PeerMsg) -> Duration {
-        let is_op = matches!(msg, PeerMsg::Op { .. });
+    pub fn transmit(&mut self, now: Time, link: (BrickId, BrickId), msg: &PeerMsg, payload: &[u8]) -> Duration {
+        let is_op = matches!(msg, PeerMsg::Op { .. })
+            || (matches!(msg, PeerMsg::Heal(_)) && postcard::from_bytes(payload).is_ok_and(|call| has_data(&call)));
         *self.ops_sent.entry(link.0).or_default() += usize::from(is_op);
         let until = self.busy_until.entry(link).or_default();
         *until = now.max(*until).after(if is_op { OP_TIME } else { Duration::from_micros(100) });
@@ -45,4 +52,20 @@ fn the_primary_sends_each_write_once_although_its_link_stalls() {
         assert_eq!(w.config.epoch, epoch, "a brick left");
         content(&mut w, 0);
     }
+}
+
+#[test]
+fn a_heal_sends_each_file_once_although_its_calls_queue_up() {
+    const FILES: u8 = 40;
+    let mut w = world(2, 1);
+    let primary = w.config.primary;
+    w.stop(primary % 2 + 1);
+    for n in 1..=FILES {
+        act(&mut w, 0, create(Gfid::ROOT, &format!("file{n}"), gfid(n))).unwrap();
+        act(&mut w, 0, Fop::Write { gfid: gfid(n), offset: 0 }).unwrap();
+    }
+    w.slow_links = Some(SlowLinks::default());
+    w.settle();
+    assert_eq!(w.slow_links.take().unwrap().ops_sent[&primary], usize::from(FILES));
+    w.assert_equal();
 }

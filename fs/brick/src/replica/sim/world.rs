@@ -341,7 +341,7 @@ impl World {
                     let late = Duration::from_micros(self.rng.random_range(100..2_000_000));
                     self.post(late, Event::Peer { to, life, from: brick, msg: msg.clone(), payload: payload.clone() });
                 }
-                let delay = self.slow_links.as_mut().map_or(delay, |links| links.transmit(self.now, (brick, to), &msg));
+                let delay = self.slow_links.as_mut().map_or(delay, |links| links.transmit(self.now, (brick, to), &msg, &payload));
                 self.post(delay, Event::Peer { to, life, from: brick, msg, payload });
             }
             ReplicaOutput::Reply { conn, request, result, payload } => {
