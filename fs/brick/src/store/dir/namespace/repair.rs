@@ -88,7 +88,9 @@ pub fn is_lost(index: &mut Index, gfid: Gfid, named: bool) -> Res<bool> {
 pub fn create(index: &mut Index, durability: &mut Durability, gfid: Gfid, kind: FileKind, rdev: u64, target: &[u8]) -> Res<()> {
     let Some((_, stat)) = if_any(index.find(gfid))? else {
         durability.mark(&[gfid.bucket()])?;
-        return NewNode::for_heal(gfid, kind, rdev, target).create_in_index(index, durability, None).map(drop);
+        let created = NewNode::for_heal(gfid, kind, rdev, target).create_in_index(index, durability, None);
+        // XFS refuses large device numbers with EINVAL, which a heal would take for a race and pass over.
+        return created.map(drop).map_err(|e| if e == Errno::EINVAL { Errno::EOPNOTSUPP } else { e });
     };
     let is_same = match kind {
         _ if sys::kind(&stat) != kind => false,
