@@ -37,6 +37,8 @@ brickraft volume create v "$host:$disk/adopted" adopt
 brickraft volume set v features.shard on features.shard-block-size 4MB
 brickraft volume start v
 check_volume adoption v tree
+# All later bricks and the export inherit this, and must not pass it on.
+setfacl -m d:u:4000:rwx "$disk"
 
 brickraft volume add-brick v "$host:$disk/"{a,b}
 brickraft volume remove-brick v "$host:$disk/adopted" start --wait
@@ -74,3 +76,10 @@ check_volume heal target copy
 brickraft volume stop target
 brickraft brick export --to "$disk/exported" "$disk/"{e,f}
 check export "$disk/exported/copy"
+
+# A union copies up what changes, here through the times.
+mkdir "$disk/upper"
+brickraft union -o "br=$disk/upper:$disk/exported" "$mnt"
+find "$mnt/copy" -depth -exec touch -ah {} +
+check copy-up "$mnt/copy"
+umount "$mnt"

@@ -6,6 +6,7 @@ use super::names::{LAZY, PLINKS, VOLATILE, WHITEOUT_BASE, WORK};
 use super::watch::{Watched, Watcher};
 use super::whiteout::leftovers;
 use super::{BranchConfig, BranchSource, Layout, Perm, Res, UnionConfig, UnionError};
+use brickraft_vocabulary::acl::XATTR_DEFAULT;
 use brickraft_vocabulary::fop::{Errno, FileKind, if_any};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -245,6 +246,10 @@ impl Slot {
         let work_root = self.directory(&self.root, WORK)?;
         let work = self.directory(&work_root, &instance)?;
         self.branch.claim(&work)?;
+        // Copies and new objects are prepared there, and must not inherit the ACL of the branch's root.
+        if self.branch.get_xattr(At::Name(&work_root, &instance), XATTR_DEFAULT).is_ok() {
+            self.branch.remove_xattr(At::Name(&work_root, &instance), XATTR_DEFAULT)?;
+        }
         self.sweep(&work_root, &instance)?;
         if layout == Layout::Aufs {
             self.make_base()?;

@@ -3,7 +3,7 @@
 use brickraft_brick::internal::sparse;
 use brickraft_brick::replica::is_hidden_xattr;
 use brickraft_brick::store::{PRIVATE_XATTR_PREFIX, extents};
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT, is_xfs_alias};
 use brickraft_vocabulary::fop::FALLOC_KEEP_SIZE;
 use rustix::fs::{self, AtFlags, CWD, Mode, Timespec, Timestamps, XattrFlags};
 use std::ffi::CStr;
@@ -68,6 +68,12 @@ fn data(from: &File, to: &File, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
 /// Gives `to` the attributes of `from`. The owner first: a change of it takes set-id bits and capabilities away.
 pub(super) fn dress(from: &Path, meta: &Metadata, to: &Path) -> io::Result<()> {
     std::os::unix::fs::lchown(to, Some(meta.uid()), Some(meta.gid()))?;
+    // It has inherited them if the destination has a default ACL.
+    for acl in [XATTR_ACCESS, XATTR_DEFAULT] {
+        if fs::lgetxattr(to, acl, &mut [0_u8; 0]).is_ok() {
+            fs::lremovexattr(to, acl)?;
+        }
+    }
     for (name, value) in xattrs(from)? {
         let set = fs::lsetxattr(to, name.as_c_str(), &value, XattrFlags::empty());
         set.map_err(|e| {

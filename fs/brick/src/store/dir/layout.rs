@@ -12,7 +12,7 @@ use std::path::Path;
 /// The directories that every brick has. `lost` is first, since it takes what is in the place of the others.
 pub const SUBDIRECTORIES: [&str; 7] = ["lost", "index", "tmp", "orphans", "limbo", "swept", "far"];
 /// The directories that hold only directories, and how many levels of them.
-const TREES: [(&str, u32); 4] = [("index", 2), ("sums", 1), ("held", 1), (OVERFLOW, 1)];
+pub const TREES: [(&str, u32); 4] = [("index", 2), ("sums", 1), ("held", 1), (OVERFLOW, 1)];
 
 /// What cannot be read or changed is left to a repair.
 pub fn clear_misplaced(private: &File, brick: &Path) {

@@ -8,7 +8,7 @@ use super::namespace::far::{FAR_BYTES_MAX, Far, OVERFLOW};
 use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
 use super::seal::{note_new_far, reindex::rebuild_if_needed, reindex::restore_root};
 use super::sums::GENERATIONS_FILE;
-use super::{DirStore, IoQueue, Prefetcher, own, probe, redo, sys};
+use super::{DirStore, IoQueue, Prefetcher, default_acls, own, probe, redo, sys};
 use crate::heal::{ChangeSet, HealPlan};
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID, locate};
 use brickraft_vocabulary::fop::{Errno, Gfid};
@@ -97,6 +97,7 @@ impl DirStore {
         })?;
         let meta = own::read_meta(&private, &private_path)?.ok_or_else(|| StoreError::NotABrick { path: path.clone() })?;
         clear_misplaced(&private, &path);
+        default_acls::remove(&private).map_err(errno_error(&private_path, "remove inherited default ACLs"))?;
         let mut has_lost_far = false;
         for name in SUBDIRECTORIES {
             match sys::mkdir(&private, name.as_bytes()) {
@@ -227,6 +228,7 @@ fn fill(path: &Path, private_path: &Path, meta: BrickMeta) -> Result<(), StoreEr
     let root = File::open(path).map_err(io_error(path, "open the brick's directory"))?;
     let private = File::open(private_path).map_err(io_error(private_path, "open .brickraft"))?;
     private.set_permissions(PermissionsExt::from_mode(0o700)).map_err(io_error(private_path, "set permissions"))?;
+    default_acls::remove(&private).map_err(errno_error(private_path, "remove the inherited default ACL"))?;
     for name in SUBDIRECTORIES {
         sys::mkdir(&private, name.as_bytes()).map_err(errno_error(private_path, "create a subdirectory"))?;
     }

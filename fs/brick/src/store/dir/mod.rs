@@ -7,6 +7,7 @@
 
 mod cache_policy;
 mod data;
+mod default_acls;
 mod durability;
 mod heal;
 mod held;
