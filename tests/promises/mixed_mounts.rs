@@ -79,3 +79,14 @@ fn take_over(commit: &str, level: &str) {
     written.assert_no_error();
     mounts.iter().for_each(|mount| written.assert_kept(mount));
 }
+
+#[test]
+#[ignore = "needs the released programs"]
+fn a_release_that_is_too_old_for_the_volume_does_not_take_over() {
+    let (dir, mut lab) = (tempfile::tempdir().expect("make a directory"), Lab::of(1));
+    let host = &mut lab.hosts[0];
+    let [mount] = start(host, &[], [BRICKRAFT]);
+    let refused = host.command([&unpack("a20f4cc", dir.path()), "remount"]).arg(&mount).output().expect("run it");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("too old for format level"), "{refused:?}");
+    std::fs::write(mount.join("file"), "text").expect("the mount goes on");
+}

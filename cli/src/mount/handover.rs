@@ -6,6 +6,7 @@ use super::process;
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_fs::fuse::{Connection, Fillers, JournalFile, Paused};
 use brickraft_fs::journal::VERSION;
+use brickraft_fs::level::FormatLevel;
 use brickraft_fs::volume::VolumeClient;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
@@ -79,6 +80,7 @@ impl Handover {
         stream.set_read_timeout(Some(WAIT_MAX))?;
         let Message::Remount { program } = receive(stream).context("read the request")? else { bail!("not a request") };
         self.check(&program)?;
+        self.check_level(&program)?;
         let paused = self.pause(stream)?;
         // Nobody serves the mount while the program starts, so it must be able to start during the pause.
         self.check(&program)?;
@@ -92,13 +94,27 @@ impl Handover {
 
     /// Has `program` confirm that it can take over.
     fn check(&self, program: &Path) -> Result<()> {
-        let (mut command, (done, output), name) = (self.command(program), std::sync::mpsc::channel(), program.display());
-        std::thread::Builder::new().spawn(move || done.send(command.arg(format!("--can-resume={VERSION}")).output()))?;
+        Self::ask(program, self.command(program), format!("--can-resume={VERSION}")).map(drop)
+    }
+
+    /// An earlier release confirms without knowing the volume, whose bricks would then refuse it.
+    fn check_level(&self, program: &Path) -> Result<()> {
+        let said = Self::ask(program, Command::new(program), "--version".into())?;
+        let (release, needed) = (said.split_whitespace().nth(1).unwrap_or_default(), self.client.volume().volume.mount_level());
+        let name = program.display();
+        ensure!(FormatLevel::of_release(release) >= needed, "{name} is release {release}, which is too old for format level {needed}");
+        Ok(())
+    }
+
+    /// The output of `program` with one more argument.
+    fn ask(program: &Path, mut command: Command, argument: String) -> Result<String> {
+        let ((done, output), name) = (std::sync::mpsc::channel(), program.display());
+        std::thread::Builder::new().spawn(move || done.send(command.arg(argument).output()))?;
         let hangs = || format!("{name} does not start: keep the program and the credential on a local disk, not on the volume");
         let checked = output.recv_timeout(WAIT_MAX).ok().with_context(hangs)?;
         let checked = checked.with_context(|| format!("run {name} in the mount's namespace"))?;
         ensure!(checked.status.success(), "{name} cannot take over: {}", String::from_utf8_lossy(&checked.stderr).trim());
-        Ok(())
+        Ok(String::from_utf8_lossy(&checked.stdout).into_owned())
     }
 
     fn command(&self, program: &Path) -> Command {

@@ -50,6 +50,14 @@ impl FormatLevel {
         }
     }
 
+    /// The newest level of the release with this version, such as `0.4.0`. An unknown one is taken to have this program's.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_release(version: &str) -> Self {
+        let minor = version.strip_prefix("0.").and_then(|rest| rest.split('.').next()?.parse().ok());
+        minor.map_or(Self::NEWEST, Self).min(Self::NEWEST)
+    }
+
     pub(crate) const fn as_features(self) -> u64 {
         (self.0 as u64) << FEATURE_SHIFT
     }
