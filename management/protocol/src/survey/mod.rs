@@ -337,6 +337,15 @@ pub struct Heal {
     pub left_s: Option<u64>,
 }
 
+impl Heal {
+    /// Whether its state names objects that it cannot copy.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_blocked(&self) -> bool {
+        self.state.starts_with("cannot")
+    }
+}
+
 impl From<HealInfo> for Heal {
     fn from(h: HealInfo) -> Self {
         let left_s = h.seconds_left();

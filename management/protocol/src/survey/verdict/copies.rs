@@ -5,6 +5,7 @@ use crate::survey::{Brick, BrickState, Finding, Group, Heal, Kind, Remedy, Sever
 use brickraft_brick::replica::Conflict;
 use brickraft_brick::store::no_good_copy::{IN_SYNC, OF_METADATA, ON_FULL_DISK};
 use brickraft_brick::store::{HELD, NO_GOOD_COPY, SET_ASIDE};
+use brickraft_vocabulary::level::UnsupportedLevel;
 use brickraft_volume::rebalance::RebalanceState;
 
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
@@ -181,7 +182,7 @@ fn state(copy: &Brick) -> String {
 /// How far a heal is, to follow its copy's name.
 fn progress(heal: Option<&Heal>) -> String {
     let Some(heal) = heal.filter(|heal| heal.state != "waiting") else { return "is out of date, and its heal has not started".into() };
-    if heal.state.starts_with("cannot") {
+    if heal.is_blocked() {
         return format!("is out of date, and its heal is blocked: {}", heal.state);
     }
     let more = if heal.at_least { " or more" } else { "" };
@@ -197,6 +198,8 @@ fn remedies<'a>(volume: &Volume, copies: impl Iterator<Item = &'a Brick>) -> Vec
         let more = match copy.state {
             BrickState::Away if copy.server_removed => super::members::rejoin(&copy.host),
             BrickState::Away => vec![Remedy::on(&copy.host, "brickraft server")],
+            // Another finding says to upgrade its server.
+            BrickState::Stopped if copy.why.as_deref().is_some_and(UnsupportedLevel::is_in) => Vec::new(),
             BrickState::Stopped if copy.conflict.is_none() => {
                 let reset = Remedy::anywhere(format!("brickraft volume reset-brick {name} {} commit force", copy.name));
                 vec![reset.when("its disk is mounted again, or a new one is")]

@@ -37,6 +37,9 @@ pub fn heals(survey: &Survey) -> impl Iterator<Item = JobStatus> {
 
 /// A heal describes what it waits for, and its errors, in its state.
 pub fn heal(volume: &str, brick: String, heal: &Heal) -> JobStatus {
+    if heal.is_blocked() {
+        return JobStatus { brick: Some(brick), ..job("heal", volume, error(Some(&heal.state), false)) };
+    }
     let (name, state) = if heal.state == "scrub" { ("scrub", JobStatus::RUNNING) } else { ("heal", &*heal.state) };
     JobStatus { brick: Some(brick), state: state.to_owned(), percent: heal.percent, left_s: heal.left_s, ..job(name, volume, None) }
 }
@@ -72,7 +75,7 @@ fn restore_or_clone(copy: &Job) -> JobStatus {
 
 fn geo_replication(volume: &str, session: &geo::Session) -> JobStatus {
     let mut status = job("geo-replication", volume, error(session.error.as_deref(), session.is_error_permanent));
-    if !status.is_failing() {
+    if !status.is_failing() && !session.sync.is_pending() {
         status.state = geo::Status::of(volume, session, clock_s()).state.to_lowercase();
     }
     let Some(round) = &session.round else { return status };

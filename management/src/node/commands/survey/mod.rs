@@ -3,6 +3,7 @@
 mod etcd;
 pub(crate) mod host;
 pub(crate) mod jobs;
+mod releases;
 pub(crate) mod snapshots;
 
 pub use crate::node::context::clock::clock_s;
@@ -75,7 +76,8 @@ pub(crate) async fn status(cx: &Context, keys: &Keys, surveyor: &HostSurveyor, m
     let (survey, snapshots) = join(Box::pin(survey_with_load(cx, keys, surveyor)), Box::pin(snapshots::report(cx, None, false))).await;
     let (survey, services) = survey?;
     let jobs = disclose(Vec::from_iter(jobs::recorded(&view).into_iter().chain(jobs::heals(&survey)).chain(services)), may_see_names);
-    Ok(ClusterStatus::judged(disclose(survey, may_see_names), disclose(snapshots, may_see_names), jobs, quorum::findings(&view)))
+    let others = [quorum::findings(&view), releases::findings(&view, &survey)].concat();
+    Ok(ClusterStatus::judged(disclose(survey, may_see_names), disclose(snapshots, may_see_names), jobs, others))
 }
 
 /// The whole cluster with each server's load in the last hour, and the servers' services. It uses the last known records, so it works

@@ -23,7 +23,7 @@ impl Cron {
             _ => bail!("{text:?} must be hourly, daily, weekly, monthly, yearly, or a quoted cron line: \"MINUTE HOUR DAY MONTH WEEKDAY\""),
         };
         let parser = CronParser::builder().sloppy_ranges(true).dom_and_dow(needs_both_days).build();
-        let invalid = |e| anyhow!("invalid cron line {text:?}: {e} Each field is *, N, N-M, */STEP or a list of them");
+        let invalid = |e| anyhow!("invalid cron line {text:?}: {e} Each field is *, N, N-M with N up to M, */STEP or a list of them");
         let cron = Self(parser.parse(&line).map_err(invalid)?);
         for (field, max) in text.split_whitespace().zip(STEPS_MAX) {
             let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
