@@ -201,9 +201,20 @@ impl Pipeline {
     }
 
     /// Retransmits lost operations, and suspects silent bricks. `other_waits`: since when a brick owes an answer to something else.
-    pub(super) fn tick(&mut self, cx: &mut Cx, other_waits: impl Fn(BrickId) -> Option<Time>) {
+    ///
+    /// `repair_waits` is the same for repairs. Their large messages hold up pings on a slow link, and the brick may have the only good copy,
+    /// so silence alone does not count then. The store's leader removes a brick whose server has died.
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Cx,
+        other_waits: impl Fn(BrickId) -> Option<Time>,
+        repair_waits: impl Fn(BrickId) -> Option<Time>,
+    ) {
         let mut owing = Vec::new();
         for brick in cx.others() {
+            if repair_waits(brick).is_some_and(|since| cx.now.since(since) >= cx.timing.stuck_timeout) {
+                self.health.suspect(brick);
+            }
             let oldest = self.flights.values().find(|f| f.waits_for(brick)).map(|f| f.delivery.began);
             let Some(since) = oldest.into_iter().chain(other_waits(brick)).min() else { continue };
             owing.push(brick);

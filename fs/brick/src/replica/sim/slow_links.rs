@@ -1,7 +1,8 @@
 //! Ops and heal calls that are queued on a slow link are not sent again. [`super::seeds`] covers those that are lost.
 
-use super::client::{Client, create};
+use super::client::{Client, create, register};
 use super::recipes::{act, begin, content, gfid, world, write};
+use super::rejoin::disk;
 use super::world::ms;
 use crate::heal::HealCall;
 use crate::replica::{BrickId, PeerMsg};
@@ -25,6 +26,8 @@ pub struct SlowLinks {
     busy_until: BTreeMap<(BrickId, BrickId), Time>,
     /// By sender.
     ops_sent: BTreeMap<BrickId, usize>,
+    /// What an answer to a heal takes in addition, for each byte.
+    answer_byte_time: Duration,
 }
 
 impl SlowLinks {
@@ -35,6 +38,9 @@ impl SlowLinks {
         *self.ops_sent.entry(link.0).or_default() += usize::from(is_op);
         let until = self.busy_until.entry(link).or_default();
         *until = now.max(*until).after(if is_op { OP_TIME } else { Duration::from_micros(100) });
+        if matches!(msg, PeerMsg::HealReturn(_)) {
+            *until = until.after(self.answer_byte_time * payload.len() as u32);
+        }
         until.since(now)
     }
 }
@@ -68,4 +74,16 @@ fn a_heal_sends_each_file_once_although_its_calls_queue_up() {
     w.settle();
     assert_eq!(w.slow_links.take().unwrap().ops_sent[&primary], usize::from(FILES));
     w.assert_equal();
+}
+
+#[test]
+fn the_brick_with_the_good_copy_stays_while_a_repair_waits_for_its_link() {
+    let mut w = world(2, 1);
+    act(&mut w, 0, write(0)).unwrap();
+    w.run_for(Duration::from_secs(80));
+    let (primary, epoch) = (w.config.primary, w.config.epoch);
+    disk(&mut w, primary).damage_flip(register(0), 3, 1).unwrap();
+    w.slow_links = Some(SlowLinks { answer_byte_time: ms(80), ..SlowLinks::default() });
+    act(&mut w, 0, Fop::Read { gfid: register(0), offset: 0, len: 100 }).unwrap();
+    assert_eq!(w.config.epoch, epoch, "a brick left");
 }

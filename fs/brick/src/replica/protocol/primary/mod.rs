@@ -211,13 +211,12 @@ impl Primary {
     }
 
     pub fn tick(&mut self, cx: &mut Cx, lineage: &mut Lineage) {
-        self.pipeline.tick(cx, |brick| {
-            let takeover = self.takeover.as_ref().and_then(|takeover| takeover.waits_for(brick));
-            [self.confirmer.waits_for(brick), self.repairs.waits_for(brick), self.blocks.waits_for(brick), takeover]
-                .into_iter()
-                .flatten()
-                .min()
-        });
+        let earlier = |a: Option<Time>, b: Option<Time>| a.into_iter().chain(b).min();
+        self.pipeline.tick(
+            cx,
+            |brick| earlier(self.confirmer.waits_for(brick), self.takeover.as_ref().and_then(|takeover| takeover.waits_for(brick))),
+            |brick| earlier(self.repairs.waits_for(brick), self.blocks.waits_for(brick)),
+        );
         self.repairs.resend(cx, &self.pipeline.heals);
         self.repairs.undecided.refresh(cx);
         if self.is_serving() {
