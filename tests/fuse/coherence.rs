@@ -150,6 +150,21 @@ fn a_former_owner_changes_nothing_even_in_a_race_with_the_chown() {
 }
 
 #[test]
+fn a_former_owner_removes_nothing_from_a_sticky_directory() {
+    let (_cluster, [ours, theirs]) = mounted();
+    let [file, other] = ["sticky/file", "sticky/other"].map(|name| ours.dir.join(name));
+    run(command(["mkdir", "-m", "1777"]).arg(ours.dir.join("sticky")));
+    let removals: [&(dyn Fn() -> std::io::Result<()> + Sync); 2] = [&|| fs::remove_file(&file), &|| fs::rename(&file, &other)];
+    for removal in removals.repeat(5) {
+        as_user(USER, || fs::write(&file, "")).expect("create");
+        chown(theirs.dir.join("sticky/file"), Some(0), Some(0)).expect("chown");
+        assert_eq!(as_user(USER, removal).map_err(|e| e.raw_os_error()), Err(Some(Errno::PERM.raw_os_error())));
+        chown(&file, Some(USER), None).expect("chown");
+        as_user(USER, removal).expect("its owner may");
+    }
+}
+
+#[test]
 fn a_former_owner_changes_nothing_through_a_union() {
     let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir().expect("temporary directory");
     let [branch, top] = ["branch", "top"].map(|name| dir.path().join(name));

@@ -288,6 +288,12 @@ impl Nodes {
         self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.owner == Some(Ownership::of(attr)))
     }
 
+    /// The attributes of a directory, if it was sticky when it was last seen.
+    pub(super) fn sticky_dir(&self, ino: INodeNo) -> Option<Attr> {
+        let live = self.live.lock().expect("no panic holds it");
+        live.get(&ino.0)?.dir.as_deref().filter(|attr| Ownership::of(attr).is_sticky_dir).cloned()
+    }
+
     /// Notes the reply to a SETATTR. The kernel always applies that, under the lock that it also holds for its permission checks.
     pub(super) fn reset_owner(&self, ino: INodeNo, attr: &Attr) {
         self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.owner = Some(Ownership::of(attr)));

@@ -142,15 +142,17 @@ impl FileSystem for Edge {
 
     fn unlink(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
         let caller = &asker.caller();
-        let parent = self.dirs.dir_to_change(parent)?;
         let name = Bytes::copy_from_slice(name);
+        self.permissions.check_removal(asker, parent, &name)?;
+        let parent = self.dirs.dir_to_change(parent)?;
         self.backend.apply(caller, &Fop::Unlink { parent, name: name.clone() }, &[]).map(|_| self.nodes.removed(&(parent, name)))
     }
 
     fn rmdir(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
         let caller = &asker.caller();
-        let parent = self.dirs.dir_to_change(parent)?;
         let name = Bytes::copy_from_slice(name);
+        self.permissions.check_removal(asker, parent, &name)?;
+        let parent = self.dirs.dir_to_change(parent)?;
         self.backend.apply(caller, &Fop::RmDir { parent, name: name.clone() }, &[]).map(|_| self.nodes.removed(&(parent, name)))
     }
 
@@ -158,6 +160,8 @@ impl FileSystem for Edge {
         let caller = &asker.caller();
         let (parent, new_parent) = (self.dirs.dir_to_change(from.0)?, self.dirs.dir_to_change(to.0)?);
         let (name, new_name) = (Bytes::copy_from_slice(from.1), Bytes::copy_from_slice(to.1));
+        self.permissions.check_removal(asker, from.0, &name)?;
+        self.permissions.check_removal(asker, to.0, &new_name)?;
         self.backend.apply(caller, &Fop::Rename { parent, name: name.clone(), new_parent, new_name: new_name.clone(), flags }, &[])?;
         self.nodes.renamed((parent, name), (new_parent, new_name), flags & RENAME_EXCHANGE != 0);
         Ok(())

@@ -1,4 +1,4 @@
-//! Checks the changes that depend on an object's owner: of its mode, owner, times and ACLs.
+//! Checks the changes that depend on an object's owner: of its mode, owner, times and ACLs, and its removal from a sticky directory.
 //!
 //! The kernel checks them against the attributes that it has, however old. It refreshes those during a path walk, but not for a descriptor
 //! or the root of the mount. So the rules of its `setattr_prepare` are applied again here, to current attributes. Root is not checked.
@@ -9,7 +9,7 @@ use super::filesystem::{Asker, Change, Res};
 use super::nodes::Nodes;
 use brickraft_vocabulary::acl::{WRITE, XATTR_ACCESS, XATTR_DEFAULT, permits};
 use brickraft_vocabulary::caller::{Caller, User};
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, SetAttr};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, SetAttr, if_any};
 use brickraft_vocabulary::steps::ExpectedOwner;
 use bytes::Bytes;
 use fuser::INodeNo;
@@ -25,7 +25,7 @@ const ATTEMPTS_MAX: usize = 16;
 pub(super) struct Ownership {
     uid: u32,
     gid: u32,
-    is_sticky_dir: bool,
+    pub(super) is_sticky_dir: bool,
 }
 
 impl Ownership {
@@ -41,6 +41,8 @@ pub(super) enum Restricted<'a> {
     Acl,
     /// On a sticky directory only the owner may change a `user.` attribute.
     UserXattr,
+    /// The object loses its name in a sticky directory, which this user owns.
+    Removal(u32),
 }
 
 /// The result of a successful check.
@@ -81,7 +83,7 @@ impl<'a> Restricted<'a> {
         match self {
             Self::Attributes(change) => change.set.mode.is_some_and(|mode| mode & SET_GID != 0),
             Self::Acl => attr.mode & SET_GID != 0,
-            Self::UserXattr => false,
+            Self::UserXattr | Self::Removal(_) => false,
         }
     }
 
@@ -100,6 +102,7 @@ impl<'a> Restricted<'a> {
         let acts_as_owner = || is_owner || who.has(Capability::Fowner, attr);
         let is_allowed = match self {
             Self::Acl => acts_as_owner(),
+            Self::Removal(dir_owner) => uid == dir_owner || acts_as_owner(),
             Self::UserXattr => !Ownership::of(attr).is_sticky_dir || acts_as_owner(),
             Self::Attributes(Change { set, is_touch, .. }) => {
                 if sets_times(set) && *is_touch && !acts_as_owner() && !may_write(uid, &who, attr, acl())? {
@@ -165,6 +168,18 @@ impl Permissions {
         self.backend
             .apply(caller, &Fop::SetAttr { gfid, set: SetAttr { mode: Some(mode & !SET_GID), ..SetAttr::default() } }, owner)
             .map(drop)
+    }
+
+    /// Checks that `asker` may take a name away, if it exists. The kernel has just refreshed the directory, but not the object.
+    pub(super) fn check_removal(&self, asker: Asker, dir: INodeNo, name: &Bytes) -> Res<()> {
+        let Some(dir) = self.nodes.sticky_dir(dir).filter(|_| !asker.is_root()) else { return Ok(()) };
+        let Some(attr) = if_any(self.backend.call_attr(&asker.caller(), &Fop::Lookup { parent: dir.gfid, name: name.clone() }))? else {
+            return Ok(());
+        };
+        if self.nodes.id_of(attr.gfid).is_some_and(|ino| self.nodes.has_owner(ino, &attr)) {
+            return Ok(());
+        }
+        Restricted::Removal(dir.uid).check(asker, &attr, || Err(Errno::ENODATA)).map(drop)
     }
 
     /// Runs `apply` if `asker` may make the change. `apply` must send its second argument as the payload: see [`ExpectedOwner`].
