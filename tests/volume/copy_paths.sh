@@ -77,9 +77,13 @@ brickraft volume stop target
 brickraft brick export --to "$disk/exported" "$disk/"{e,f}
 check export "$disk/exported/copy"
 
-# A union copies up what changes, here through the times.
-mkdir "$disk/upper"
-brickraft union -o "br=$disk/upper:$disk/exported" "$mnt"
-find "$mnt/copy" -depth -exec touch -ah {} +
-check copy-up "$mnt/copy"
-umount "$mnt"
+# A union copies up what changes, here through the times. Its branches pass on their ACL and their group.
+mount_volume v "$mnt"
+mkdir -m 2775 "$disk/upper" "$mnt/upper"; chgrp 4444 "$disk/upper" "$mnt/upper"; setfacl -m d:u:4000:rwx "$mnt/upper"
+unmount "$mnt"
+for upper in "$disk/upper" "$host:v/upper"; do
+    brickraft union -o "br=$upper=rw:$disk/exported=ro" "$mnt"
+    find "$mnt/copy" -depth -exec touch -ah {} +
+    check "copy-up to $upper" "$mnt/copy"
+    umount "$mnt"
+done

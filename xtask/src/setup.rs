@@ -51,6 +51,7 @@ const PACKAGES: &[(&str, &str)] = &[
 
 /// The same for the tests that only `soak` runs.
 pub(crate) const SOAK_PACKAGES: &[(&str, &str)] = &[
+    ("mkfs.btrfs", "btrfs-progs"),
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("buildah", "buildah"),
     ("podman", "podman"),

@@ -8,7 +8,7 @@ use crate::content::{ContentSum, UNREADABLE};
 use crate::ranges::Ranges;
 use crate::wire::{self, Window};
 use crate::{Copier, Purpose};
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::is_local_xattr;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -143,7 +143,7 @@ impl Copier {
             if compare { wire::xattrs(self.tell(HealCall::Xattrs { gfid }).await?)?.into_iter().collect() } else { BTreeMap::new() };
         let removed = found.keys().filter(|n| !wanted.contains_key(*n)).map(|n| (n.clone(), None));
         let set = wanted.iter().filter(|(n, v)| found.get(*n) != Some(v)).map(|(n, v)| (n.clone(), Some(v.clone())));
-        let changes = removed.chain(set).filter(|(name, _)| !is_xfs_alias(name));
+        let changes = removed.chain(set).filter(|(name, _)| !is_local_xattr(name));
         let calls: Vec<_> = changes.map(|(name, value)| HealCall::SetXattr { gfid, name, value }).collect();
         // A value is at most 64 KiB, so eight of them fit a message.
         for part in calls.chunks(8) {

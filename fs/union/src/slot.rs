@@ -7,7 +7,7 @@ use super::watch::{Watched, Watcher};
 use super::whiteout::leftovers;
 use super::{BranchConfig, BranchSource, Layout, Perm, Res, UnionConfig, UnionError};
 use brickraft_vocabulary::acl::XATTR_DEFAULT;
-use brickraft_vocabulary::fop::{Errno, FileKind, if_any};
+use brickraft_vocabulary::fop::{Errno, FileKind, SetAttr, if_any};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
@@ -246,16 +246,24 @@ impl Slot {
         let work_root = self.directory(&self.root, WORK)?;
         let work = self.directory(&work_root, &instance)?;
         self.branch.claim(&work)?;
-        // Copies and new objects are prepared there, and must not inherit the ACL of the branch's root.
-        if self.branch.get_xattr(At::Name(&work_root, &instance), XATTR_DEFAULT).is_ok() {
-            self.branch.remove_xattr(At::Name(&work_root, &instance), XATTR_DEFAULT)?;
-        }
+        self.end_inheritance(At::Name(&work_root, &instance))?;
         self.sweep(&work_root, &instance)?;
         if layout == Layout::Aufs {
             self.make_base()?;
         }
         let plinks = if plink { Some(self.directory(&self.root, PLINKS)?) } else { None };
         Ok(Own { work, instance, seq: AtomicU64::new(0), plinks })
+    }
+
+    /// Copies and new objects are prepared in the work directory, and must get neither the ACL nor the group of the branch's root.
+    fn end_inheritance(&self, work: At<'_>) -> Res<()> {
+        if self.branch.get_xattr(work, XATTR_DEFAULT).is_ok() {
+            self.branch.remove_xattr(work, XATTR_DEFAULT)?;
+        }
+        if self.branch.stat(work)?.mode & 0o2000 != 0 {
+            self.branch.set_attr(work, &SetAttr { mode: Some(OURS.mode), ..SetAttr::default() })?;
+        }
+        Ok(())
     }
 
     pub(super) fn directory(&self, dir: &Handle, name: &[u8]) -> Res<Handle> {

@@ -16,6 +16,15 @@ pub fn is_xfs_alias(name: &[u8]) -> bool {
     matches!(name, b"trusted.SGI_ACL_FILE" | b"trusted.SGI_ACL_DEFAULT")
 }
 
+/// Whether an extended attribute belongs to a brick's file system, which adds it by itself. It is no part of the volume: it is not listed,
+/// sealed, compared or copied.
+#[doc(hidden)]
+#[must_use]
+pub fn is_local_xattr(name: &[u8]) -> bool {
+    is_xfs_alias(name)
+        || [&b"btrfs."[..], b"bcachefs.", b"bcachefs_effective.", b"system.nfs4_acl"].iter().any(|prefix| name.starts_with(prefix))
+}
+
 const VERSION: u32 = 2;
 const TAG_USER_OBJ: u16 = 0x01;
 const TAG_USER: u16 = 0x02;

@@ -3,7 +3,7 @@
 use brickraft_brick::internal::sparse;
 use brickraft_brick::replica::is_hidden_xattr;
 use brickraft_brick::store::{PRIVATE_XATTR_PREFIX, extents};
-use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT, is_xfs_alias};
+use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT, is_local_xattr};
 use brickraft_vocabulary::fop::FALLOC_KEEP_SIZE;
 use rustix::fs::{self, AtFlags, CWD, Mode, Timespec, Timestamps, XattrFlags};
 use std::ffi::CStr;
@@ -95,7 +95,7 @@ fn xattrs(path: &Path) -> io::Result<Vec<(std::ffi::CString, Vec<u8>)>> {
         Err(rustix::io::Errno::OPNOTSUPP) => 0,
         n => n?,
     };
-    let is_exported = |name: &[u8]| !is_hidden_xattr(name) && !is_xfs_alias(name);
+    let is_exported = |name: &[u8]| !is_hidden_xattr(name) && !is_local_xattr(name);
     let mut found = Vec::new();
     for name in names[..n].split_inclusive(|b| *b == 0).filter(|name| !name.starts_with(PRIVATE_XATTR_PREFIX)) {
         let Some(name) = CStr::from_bytes_with_nul(name).ok().filter(|name| is_exported(name.to_bytes())) else { continue };

@@ -8,7 +8,7 @@ use super::request::Request;
 use super::scrub::{chunk_sum, signature, stored};
 use super::store::{HealStore, Reader};
 use brickraft_copy::content::UNREADABLE;
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::is_local_xattr;
 use brickraft_vocabulary::fop::{Errno, FileKind, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::internal::inspect::Inspect;
@@ -208,7 +208,7 @@ fn stat<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid) -> Result<Option<Objec
     let target = if attr.kind == FileKind::Symlink { Some(store.heal_readlink(gfid)?) } else { None };
     // `HealCall::Xattrs` still lists the aliases: an earlier release would remove them from its own copy otherwise.
     let mut xattrs = store.heal_xattrs(gfid)?;
-    xattrs.retain(|(name, _)| !is_xfs_alias(name));
+    xattrs.retain(|(name, _)| !is_local_xattr(name));
     let xattr_sum = xattr_sum(&xattrs);
     Ok(Some(ObjectInfo { attr, place, target, xattr_sum }))
 }

@@ -4,7 +4,7 @@ use crate::format::{join, show, split};
 use crate::parallel::in_parallel;
 use crate::protocol::{Attributes, Op, Time};
 use anyhow::{Context, Result};
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::is_local_xattr;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, ResolveFlags, Stat, Timespec, Timestamps, Uid, XattrFlags};
@@ -57,7 +57,7 @@ impl Object {
             Self::Open(file) => fs::flistxattr(file, spare_capacity(buffer)),
             Self::Special { path, .. } => fs::llistxattr(&path[..], spare_capacity(buffer)),
         })?;
-        let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_xfs_alias(name));
+        let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_local_xattr(name));
         Ok(names.map(|name| list.slice_ref(name)).collect())
     }
 

@@ -10,7 +10,7 @@ use crate::root_group::Credentials;
 use crate::squash::needs;
 use brickraft_brick::replica::{ReplicaError, is_hidden_xattr};
 use brickraft_driver::{now, since, task};
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::is_local_xattr;
 use brickraft_vocabulary::acl::{READ, SEARCH, WRITE, XATTR_ACCESS, permits};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
@@ -146,7 +146,7 @@ impl Reader<'_> {
         self.check(&object, want, kind == Some(FileKind::File))?;
         kind.map_or(Ok(()), |kind| expect(&object, kind))?;
         let is_visible =
-            |name: &[u8]| !(is_hidden_xattr(name) || is_xfs_alias(name) || (self.anonymous.is_some() && name.starts_with(b"trusted.")));
+            |name: &[u8]| !(is_hidden_xattr(name) || is_local_xattr(name) || (self.anonymous.is_some() && name.starts_with(b"trusted.")));
         let (size, pointer) = (object.attr.size, |to, kind| Reply::Pointer { pointer: to, to, kind });
         Ok(match *fop {
             Fop::Lookup { ref name, .. } if name == ".." => pointer(object.parent.unwrap_or(gfid), FileKind::Dir),

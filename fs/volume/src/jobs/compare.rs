@@ -4,7 +4,7 @@
 //! It holds the names of the directories on its path in memory.
 
 use crate::jobs::apply::Source;
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::is_local_xattr;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SEEK_DATA};
 use brickraft_vocabulary::snapshot::query::{Answer, Answered, Query, Target};
 use brickraft_vocabulary::snapshot::{Cut, Object};
@@ -71,7 +71,7 @@ pub fn compare(sides: [(&dyn Source, Cut); 2]) -> Result<Comparison, Errno> {
 /// What must be equal. Link counts, space and ctimes depend on the volume.
 fn essentials(Object { attr, label, target, xattrs, .. }: &Object) -> impl PartialEq {
     let Attr { kind, mode, uid, gid, size, mtime, rdev, .. } = *attr;
-    let xattrs = BTreeSet::from_iter(xattrs.iter().filter(|(name, _)| name != XATTR_RESERVED && !is_xfs_alias(name)));
+    let xattrs = BTreeSet::from_iter(xattrs.iter().filter(|(name, _)| name != XATTR_RESERVED && !is_local_xattr(name)));
     (kind, mode, uid, gid, (kind == FileKind::File).then_some(size), mtime, rdev, label.project, target, xattrs)
 }
 

@@ -7,7 +7,7 @@ use super::sys::{self, Res};
 use crate::heal::{CALL_BYTES_MAX, ExactAttr, HealStore, NameEntry, Pass, Place, Reader};
 use crate::store::extents::{self, Ranges};
 use crate::store::{BrickStore, XATTR_SUM, check};
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::is_local_xattr;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Gfid};
 use bytes::Bytes;
 use std::os::unix::fs::FileExt;
@@ -143,7 +143,7 @@ impl HealStore for DirStore {
     fn heal_set_xattr(&mut self, gfid: Gfid, name: &[u8], value: Option<&[u8]>) -> Res<()> {
         check::xattr(name, value.unwrap_or_default())?;
         // Earlier releases copy and remove these.
-        if is_xfs_alias(name) {
+        if is_local_xattr(name) {
             return Ok(());
         }
         let obj = self.index.find(gfid)?.0;

@@ -6,7 +6,7 @@ use super::held::PERMANENT;
 use super::layout::{SUBDIRECTORIES, clear_misplaced};
 use super::namespace::far::{FAR_BYTES_MAX, Far, OVERFLOW};
 use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
-use super::seal::{note_new_far, reindex::rebuild_if_needed, reindex::restore_root};
+use super::seal::{digests::is_covered, note_new_far, reindex::rebuild_if_needed, reindex::restore_root};
 use super::sums::GENERATIONS_FILE;
 use super::{DirStore, IoQueue, Prefetcher, default_acls, own, probe, redo, sys};
 use crate::heal::{ChangeSet, HealPlan};
@@ -292,6 +292,10 @@ fn try_out(private: &File) -> Result<(), (&'static str, Errno)> {
     let tmp = sys::open_dir(private, b"tmp").map_err(|e| ("open a directory", e))?;
     let file = sys::create_file(&tmp, b"try", 0o600).map_err(|e| ("create a file", e))?;
     sys::At::Fd(&file).set_xattr(XATTR_GFID.as_bytes(), &[0; 16], 0).map_err(|e| ("trusted.* extended attributes (need root)", e))?;
+    // A seal takes it that a new object has none.
+    if sys::At::Fd(&file).list_xattr().is_ok_and(|names| names.iter().any(|name| is_covered(name))) {
+        return Err(("new files without inherited extended attributes", Errno::EOPNOTSUPP));
+    }
     sys::At::Path(&tmp, b"try").gfid().ok().flatten().ok_or(("extended attributes via /proc/self/fd", Errno::ENOSYS))?;
     sys::link(&tmp, b"try", &tmp, b"try2").map_err(|e| ("hard links", e))?;
     match sys::rename(&tmp, b"try", &tmp, b"try2", brickraft_vocabulary::fop::RENAME_NOREPLACE) {

@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 mod cold;
+mod inheritance;
 mod listing;
 mod overflow;
 mod power;

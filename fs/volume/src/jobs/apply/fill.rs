@@ -6,7 +6,7 @@ use super::source::unreadable;
 use super::target::{Target, leave};
 use super::walk::{Names, Run};
 use super::{Res, content, space};
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::is_local_xattr;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SetAttr};
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::project::{ProjectId, XATTR_LABEL};
@@ -115,7 +115,7 @@ fn set_attributes(target: &mut Target, items: &[&Item]) -> Res {
             ProjectId::ROOT => Fop::RemoveXattr { gfid, name: XATTR_LABEL.into() },
             _ => Fop::SetXattr { gfid, name: XATTR_LABEL.into(), value: project.label(), flags: 0 },
         }));
-        let copied = new.xattrs.iter().filter(|(name, _)| name != XATTR_RESERVED && !is_xfs_alias(name)).cloned();
+        let copied = new.xattrs.iter().filter(|(name, _)| name != XATTR_RESERVED && !is_local_xattr(name)).cloned();
         changes.extend(copied.map(|(name, value)| Fop::SetXattr { gfid, name, value, flags: 0 }));
     }
     target.run_except(&[Errno::ENODATA], changes).map(drop)

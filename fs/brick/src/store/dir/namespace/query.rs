@@ -8,7 +8,7 @@ use crate::store::dir::seal::{check_lookup, sealer::entry_hash};
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::dispatch::{changes, others};
 use crate::store::{bits, check};
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::is_local_xattr;
 use brickraft_vocabulary::fop::{DirEntry, Errno, Fop, FopResult, Gfid, Reply, SEEK_DATA, SEEK_HOLE, StatFs};
 use brickraft_vocabulary::pointer::Pointer;
 use brickraft_vocabulary::project::XATTR_LABEL;
@@ -69,7 +69,7 @@ pub fn query(index: &mut Index, fop: &Fop) -> FopResult {
         Fop::ListXattr { gfid } => {
             let (obj, _) = index.find(*gfid)?;
             let mut out = Vec::new();
-            for name in obj.at(index.private()).list_xattr()?.iter().filter(|n| !check::is_private_xattr(n) && !is_xfs_alias(n)) {
+            for name in obj.at(index.private()).list_xattr()?.iter().filter(|n| !check::is_private_xattr(n) && !is_local_xattr(n)) {
                 out.extend_from_slice(name);
                 out.push(0);
             }

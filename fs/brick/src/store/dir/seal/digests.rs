@@ -4,7 +4,7 @@ use super::record::Record;
 use crate::store::check;
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::seals::{Digests, Seal};
-use brickraft_vocabulary::acl::is_xfs_alias;
+use brickraft_vocabulary::acl::is_local_xattr;
 use brickraft_vocabulary::fop::{FileKind, Gfid};
 use brickraft_vocabulary::stripe::XATTR_LAYOUT;
 use rustix::fs::Stat;
@@ -17,8 +17,8 @@ fn crc(parts: &[&[u8]]) -> u32 {
 }
 
 /// The kernel changes `security.*` by itself: a write removes capabilities, and SELinux labels files.
-fn is_covered(name: &[u8]) -> bool {
-    !check::is_private_xattr(name) && !is_xfs_alias(name) && !name.starts_with(b"security.")
+pub fn is_covered(name: &[u8]) -> bool {
+    !check::is_private_xattr(name) && !is_local_xattr(name) && !name.starts_with(b"security.")
 }
 
 /// Without `reads_xattrs` the object counts as having none.

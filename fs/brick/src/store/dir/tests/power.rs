@@ -27,10 +27,14 @@ pub(super) fn run(program: &str, args: &[&str]) {
 
 impl Disk {
     pub(super) fn new() -> Self {
+        Self::formatted("mkfs.ext4", 48 << 20)
+    }
+
+    pub(super) fn formatted(mkfs: &str, bytes: u64) -> Self {
         let disk = Self(tempfile::tempdir().unwrap());
         std::fs::create_dir(disk.at("disk")).unwrap();
-        std::fs::File::create(disk.at("image")).unwrap().set_len(48 << 20).unwrap();
-        run("mkfs.ext4", &["-q", &disk.at("image")]);
+        std::fs::File::create(disk.at("image")).unwrap().set_len(bytes).unwrap();
+        run(mkfs, &["-q", &disk.at("image")]);
         disk.mount();
         disk
     }

@@ -23,21 +23,6 @@ fn log_after(before_close: fn(&mut DirStore), meanwhile: fn(&Disk, &Path)) -> Ve
     open(&path).take_change_log()
 }
 
-/// Earlier releases left the default ACL that a new brick had inherited.
-#[test]
-#[ignore = "needs root, setfacl"]
-fn no_object_inherits_a_default_acl_from_the_bricks_own_directories() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("brick");
-    DirStore::create(&path, conformance::meta()).unwrap();
-    open(&path).apply(&create(Gfid::ROOT, "before", id(1)), &CTX).unwrap();
-    assert!(std::process::Command::new("setfacl").args(["-Rm", "d:u:4000:rwx"]).arg(path.join(".brickraft")).status().unwrap().success());
-    let mut store = open(&path);
-    store.apply(&create(Gfid::ROOT, "after", id(2)), &CTX).unwrap();
-    store.apply(&create(Gfid::FAR, "far", id(3)), &CTX).unwrap();
-    assert_eq!([2, 3].map(|n| store.heal_xattrs(id(n)).unwrap().len()), [0, 0]);
-}
-
 #[test]
 #[ignore = "needs root"]
 fn the_change_log_is_used_only_if_it_must_be_complete() {
