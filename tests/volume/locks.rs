@@ -261,3 +261,14 @@ fn a_lock_outlives_its_primary_and_not_its_host() {
     flock(&first, FlockOperation::LockExclusive).expect("opened anew, it gets a lock");
     first.write_all_at(b"the 3rd", 0).expect("and may write");
 }
+
+#[test]
+fn a_mapped_page_is_not_written_back_through_another_user_once_its_lock_is_lost() {
+    let mut lab = Lab::of(2);
+    lab.hosts[0].start();
+    let [h1, h2] = &lab.hosts[..] else { panic!("two hosts") };
+    h1.ok(&["volume", "create", "v", &h1.brick_name("v")]);
+    h1.ok(&["volume", "start", "v"]);
+    let mounts = [h2, h1].map(|host| host.mount("h1", "v", "mnt"));
+    run(h2.command(["python3", "-c", include_str!("lost_lock_mapping.py")]).args(mounts));
+}

@@ -422,7 +422,10 @@ impl FileSystem for Edge {
         let is_mapped = write.how.contains(WriteFlags::FUSE_WRITE_CACHE);
         // Any thread may write pages back. Without one, root's changes depend on the locks of all users.
         let is_anonymous = is_mapped && self.files.handles.opener(write.handle.0).is_some_and(|user| user.uid == 0);
-        let caller = &self.files.opener(Asker { pid: if is_anonymous { 0 } else { asker.pid }, ..asker }, write.handle);
+        // So do those of a file that several users may have mapped: the kernel takes the handle of any of them.
+        let is_shared = is_mapped && self.cache.content.files.get(ino).is_some_and(|file| file.has_several_users());
+        let caller =
+            &self.files.opener(Asker { pid: if is_anonymous { 0 } else { asker.pid }, ..asker }, write.handle).for_any_user(is_shared);
         let past_cache = write.flags.intersects(PAST_CACHE);
         // The kernel follows an O_SYNC write with an fsync, except on a handle that bypasses its cache.
         let is_direct = || self.files.handles.get(write.handle.0).is_some_and(|handle| handle.is_direct);

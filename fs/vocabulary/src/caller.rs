@@ -70,6 +70,7 @@ pub struct Caller {
     must_finish: bool,
     is_closing: bool,
     is_exclusive: bool,
+    is_for_any_user: bool,
     /// See [`Caller::lock_scope`].
     lock_scope: Cell<Option<LockScope>>,
     replay_of: Option<usize>,
@@ -131,6 +132,7 @@ impl Caller {
             must_finish: false,
             is_closing: false,
             is_exclusive: false,
+            is_for_any_user: false,
             lock_scope: Cell::new(None),
             replay_of: None,
             purpose: Purpose::Attributes,
@@ -162,6 +164,20 @@ impl Caller {
     #[must_use]
     pub const fn is_exclusive(&self) -> bool {
         self.is_exclusive
+    }
+
+    /// A caller that writes back mapped pages, into which other users than its own may have stored.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn for_any_user(self, is_for_any_user: bool) -> Self {
+        Self { is_for_any_user, ..self }
+    }
+
+    /// See [`Caller::for_any_user`].
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_for_any_user(&self) -> bool {
+        self.is_for_any_user
     }
 
     /// Identifies the locks on which the caller's changes rely, if there are any.

@@ -15,6 +15,9 @@ const PAGE_BYTES_MIN: u64 = 4096;
 pub(super) struct Mappings {
     /// It was opened with `O_RDWR`.
     pub(super) are_allowed: bool,
+    /// The first user who has opened it so, and whether another one has too.
+    first_user: Option<u32>,
+    pub(super) has_several_users: bool,
     /// A mapping, or the writeback of one, has been seen.
     pub(super) are_known: bool,
     /// The number of write locks that were granted.
@@ -28,6 +31,12 @@ pub(super) struct Mappings {
 }
 
 impl Mappings {
+    /// This user has opened it with `O_RDWR`.
+    pub(super) fn allow(&mut self, uid: u32) {
+        self.are_allowed = true;
+        self.has_several_users |= *self.first_user.get_or_insert(uid) != uid;
+    }
+
     pub(super) const fn may_be_dirty_under_lock(&self) -> bool {
         self.are_allowed && self.write_locks > 0
     }

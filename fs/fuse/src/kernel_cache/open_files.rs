@@ -92,6 +92,11 @@ impl OpenFile {
         self.state().has_direct_io = true;
     }
 
+    /// Whether a mapped page can hold the stores of another user than the one through whose handle it is written back.
+    pub(crate) fn has_several_users(&self) -> bool {
+        self.state().mappings.has_several_users
+    }
+
     /// Starts a worker if pages are stale, unless a handover has begun.
     pub(super) fn start_drop(self: &Arc<Self>, notifier: &Arc<Notifier>) {
         let (mut state, file) = (self.state(), Arc::clone(self));
@@ -230,7 +235,9 @@ impl OpenFiles {
         *handles += 1;
         let mut state = file.state();
         state.reader = reader.or(state.reader);
-        state.mappings.are_allowed |= may_map;
+        if let Some((_, user)) = reader.filter(|_| may_map) {
+            state.mappings.allow(user.uid);
+        }
     }
 
     pub(crate) fn closed(&self, ino: INodeNo) {

@@ -94,12 +94,18 @@ impl State {
         self.scopes.get_key_value(&own).or_else(by_session).map(|(id, _)| self.current(*id))
     }
 
-    /// The write-back of a mapping has no thread, and root may have opened its file for any user.
-    fn scopes_of(&self, caller: &Caller) -> Vec<LockScope> {
-        match !self.scopes.is_empty() && caller.thread() == 0 && caller.user().uid == 0 {
-            true => self.scopes.keys().map(|id| self.current(*id)).collect(),
-            false => self.scope_of(caller).into_iter().collect(),
+    /// The write-back of a mapping has no thread, and goes through the descriptor of any of its users, or of root, who may have opened
+    /// the file for any user. It then relies on all scopes. The first gives its deadline, so that is one with a lock on `file`, if any.
+    fn scopes_of(&self, caller: &Caller, file: Option<Gfid>) -> Vec<LockScope> {
+        if self.scopes.is_empty() || !(caller.is_for_any_user() || (caller.thread() == 0 && caller.user().uid == 0)) {
+            return self.scope_of(caller).into_iter().collect();
         }
+        let first = file.and_then(|file| self.holder_of(file)).map(|holder| holder.scope);
+        first.iter().chain(self.scopes.keys().filter(|id| Some(**id) != first)).map(|id| self.current(*id)).collect()
+    }
+
+    fn holder_of(&self, file: Gfid) -> Option<&Holder> {
+        self.holders.range((file, 0, false)..=(file, u64::MAX, true)).next().map(|(_, holder)| holder)
     }
 
     fn add(&mut self, owner: Owner, holder: Holder, confirmed: Option<Confirmation>) {
@@ -192,9 +198,9 @@ impl LockFence {
         if is_kept && !has_failed { delivered.and(answer) } else { Err(Errno::EIO) }
     }
 
-    /// Begins a change: gives the caller its scope, and checks that scope's locks.
-    pub(crate) fn enter(&self, caller: &Caller) -> Result<(), Errno> {
-        let scopes = if LeaseMutation::IgnoreLostLock.is_on() { Vec::new() } else { self.state().scopes_of(caller) };
+    /// Begins a change, perhaps of one `file`: gives the caller its scope, and checks that scope's locks.
+    pub(crate) fn enter(&self, caller: &Caller, file: Option<Gfid>) -> Result<(), Errno> {
+        let scopes = if LeaseMutation::IgnoreLostLock.is_on() { Vec::new() } else { self.state().scopes_of(caller, file) };
         caller.set_lock_scope(scopes.first().copied());
         // Sooner than the sender would, which other processes wait for too.
         scopes.into_iter().try_for_each(|scope| self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 4).map(drop))
@@ -202,7 +208,7 @@ impl LockFence {
 
     /// A file was read. Afterwards [`Translator::keeps`] tells whether its locks held until then.
     pub(crate) fn note_read(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
-        let hold = self.state().holders.range((file, 0, false)..=(file, u64::MAX, true)).next().map(|(_, holder)| holder.hold);
+        let hold = self.state().holder_of(file).map(|holder| holder.hold);
         let Some((hold, groups)) = hold.and_then(|hold| Some((hold, self.groups.get()?.upgrade()?))) else { return Ok(()) };
         match groups.confirm_hold(&caller.clone(), hold, &|known| driver::since(known.time) < known.lasts / 2) {
             Ok(_) | Err(Errno::ESTALE) => Ok(()),

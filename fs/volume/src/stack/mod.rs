@@ -124,7 +124,7 @@ impl VolumeClient {
         if !fops.clone().any(|fop| fop.effects().is_change()) {
             return Ok(());
         }
-        self.view.lock_fence().enter(caller)?;
+        self.view.lock_fence().enter(caller, fops.clone().find_map(|fop| fop.effects().change()).map(|(gfid, _)| gfid))?;
         let check = |fop| {
             let source = self.check_source(caller, fop);
             if source == Err(ELSEWHERE) { source } else { source.and(self.view.disputes().check(&self.top.fop(fop))) }
