@@ -149,19 +149,34 @@ fn a_former_owner_changes_nothing_even_in_a_race_with_the_chown() {
     }
 }
 
-#[test]
-fn a_former_owner_removes_nothing_from_a_sticky_directory() {
-    let (_cluster, [ours, theirs]) = mounted();
-    let [file, other] = ["sticky/file", "sticky/other"].map(|name| ours.dir.join(name));
-    run(command(["mkdir", "-m", "1777"]).arg(ours.dir.join("sticky")));
-    let removals: [&(dyn Fn() -> std::io::Result<()> + Sync); 2] = [&|| fs::remove_file(&file), &|| fs::rename(&file, &other)];
-    for removal in removals.repeat(5) {
-        as_user(USER, || fs::write(&file, "")).expect("create");
-        chown(theirs.dir.join("sticky/file"), Some(0), Some(0)).expect("chown");
-        assert_eq!(as_user(USER, removal).map_err(|e| e.raw_os_error()), Err(Some(Errno::PERM.raw_os_error())));
-        chown(&file, Some(USER), None).expect("chown");
-        as_user(USER, removal).expect("its owner may");
+/// The kernel checks both against the owner that it has cached, also after a path walk.
+fn a_former_owner_changes_no_name(ours: &Path, theirs: &Path) {
+    let [file, other] = ["sticky/file", "sticky/other"].map(|name| ours.join(name));
+    run(command(["mkdir", "-m", "1777"]).arg(ours.join("sticky")));
+    let link = || fs::hard_link(&file, &other).and_then(|()| fs::remove_file(&other));
+    let mut changes: Vec<&(dyn Fn() -> std::io::Result<()> + Sync)> = Vec::new();
+    let (remove, rename) = (|| fs::remove_file(&file), || fs::rename(&file, ours.join("sticky/renamed")));
+    changes.extend([&remove as &(dyn Fn() -> _ + Sync), &rename]);
+    if fs::read("/proc/sys/fs/protected_hardlinks").expect("the setting") == b"1\n" {
+        changes.push(&link);
     }
+    for change in changes.repeat(5) {
+        as_user(USER, || fs::write(&file, "")).expect("create");
+        chown(theirs.join("sticky/file"), Some(0), Some(0)).expect("chown");
+        assert_eq!(as_user(USER, change).map_err(|e| e.raw_os_error()), Err(Some(Errno::PERM.raw_os_error())));
+        assert!(!theirs.join("sticky/other").exists());
+        chown(&file, Some(USER), None).expect("chown");
+        as_user(USER, change).expect("its owner may");
+    }
+    chown(theirs.join("sticky/renamed"), Some(0), Some(0)).expect("chown");
+    fs::set_permissions(ours.join("sticky/renamed"), Permissions::from_mode(0o666)).expect("chmod");
+    as_user(USER, || fs::hard_link(ours.join("sticky/renamed"), &other)).expect("who may read and write a file may link it");
+}
+
+#[test]
+fn a_former_owner_neither_links_a_file_nor_removes_it_from_a_sticky_directory() {
+    let (_cluster, [ours, theirs]) = mounted();
+    a_former_owner_changes_no_name(&ours.dir, &theirs.dir);
 }
 
 #[test]
@@ -175,6 +190,7 @@ fn a_former_owner_changes_nothing_through_a_union() {
     let _mounted = (Unmount(top.clone()), Daemon::spawn(union, &dir.path().join("log")));
     wait_for("the union", crate::cluster::PATIENCE, || top.join("ready").exists().then_some(()));
     a_former_owner_is_refused(&top, &branch);
+    a_former_owner_changes_no_name(&top, &branch);
 }
 
 #[test]

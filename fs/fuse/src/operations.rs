@@ -135,6 +135,7 @@ impl FileSystem for Edge {
         let (caller, ticket) = (&asker.caller(), self.replies.ticket());
         let (gfid, parent) = (self.nodes.gfid(ino)?, self.dirs.dir_to_change(parent)?);
         let fop = Fop::Link { gfid, parent, name: Bytes::copy_from_slice(name) };
+        self.permissions.if_permitted(asker, ino, Some(Restricted::Link), |_, _| Ok(()))?;
         let attr = attr_of(&fop, self.backend.apply(caller, &fop, &[])?)?;
         forgo_recallable(caller);
         Ok(self.replies.entry((caller, ticket), None, attr))

@@ -1,4 +1,5 @@
-//! Checks the changes that depend on an object's owner: of its mode, owner, times and ACLs, and its removal from a sticky directory.
+//! Checks the changes that depend on an object's owner: of its mode, owner, times and ACLs, a new hard link, and its removal from a sticky
+//! directory.
 //!
 //! The kernel checks them against the attributes that it has, however old. It refreshes those during a path walk, but not for a descriptor
 //! or the root of the mount. So the rules of its `setattr_prepare` are applied again here, to current attributes. Root is not checked.
@@ -7,7 +8,7 @@ use super::backend::Backend;
 use super::credentials::{Capability, Credentials};
 use super::filesystem::{Asker, Change, Res};
 use super::nodes::Nodes;
-use brickraft_vocabulary::acl::{WRITE, XATTR_ACCESS, XATTR_DEFAULT, permits};
+use brickraft_vocabulary::acl::{READ, WRITE, XATTR_ACCESS, XATTR_DEFAULT, permits};
 use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, SetAttr, if_any};
 use brickraft_vocabulary::steps::ExpectedOwner;
@@ -43,6 +44,8 @@ pub(super) enum Restricted<'a> {
     UserXattr,
     /// The object loses its name in a sticky directory, which this user owns.
     Removal(u32),
+    /// The object gets another name. See `fs.protected_hardlinks` in `proc_sys_fs(5)`.
+    Link,
 }
 
 /// The result of a successful check.
@@ -83,7 +86,7 @@ impl<'a> Restricted<'a> {
         match self {
             Self::Attributes(change) => change.set.mode.is_some_and(|mode| mode & SET_GID != 0),
             Self::Acl => attr.mode & SET_GID != 0,
-            Self::UserXattr | Self::Removal(_) => false,
+            Self::UserXattr | Self::Removal(_) | Self::Link => false,
         }
     }
 
@@ -103,9 +106,12 @@ impl<'a> Restricted<'a> {
         let is_allowed = match self {
             Self::Acl => acts_as_owner(),
             Self::Removal(dir_owner) => uid == dir_owner || acts_as_owner(),
+            Self::Link => {
+                acts_as_owner() || (is_plain_file(attr) && may_access(uid, &who, attr, acl(), READ | WRITE)?) || !are_hard_links_protected()
+            }
             Self::UserXattr => !Ownership::of(attr).is_sticky_dir || acts_as_owner(),
             Self::Attributes(Change { set, is_touch, .. }) => {
-                if sets_times(set) && *is_touch && !acts_as_owner() && !may_write(uid, &who, attr, acl())? {
+                if sets_times(set) && *is_touch && !acts_as_owner() && !may_access(uid, &who, attr, acl(), WRITE)? {
                     return Err(Errno::EACCES);
                 }
                 group = set.gid.unwrap_or(group);
@@ -120,7 +126,17 @@ impl<'a> Restricted<'a> {
     }
 }
 
-fn may_write(uid: u32, who: &Credentials, attr: &Attr, acl: Res<Bytes>) -> Res<bool> {
+/// A regular file that gives no rights to those who execute it.
+fn is_plain_file(attr: &Attr) -> bool {
+    attr.kind == FileKind::File && attr.mode & 0o4000 == 0 && attr.mode & (SET_GID | 0o010) != SET_GID | 0o010
+}
+
+/// Only root may read the setting on some kernels. All common distributions switch it on.
+fn are_hard_links_protected() -> bool {
+    !std::fs::read("/proc/sys/fs/protected_hardlinks").is_ok_and(|value| value.starts_with(b"0"))
+}
+
+fn may_access(uid: u32, who: &Credentials, attr: &Attr, acl: Res<Bytes>, wanted: u32) -> Res<bool> {
     let acl = match acl {
         Err(Errno::ENODATA | Errno::EOPNOTSUPP) => None,
         // Linux ignores an ACL whose mask is empty.
@@ -131,7 +147,7 @@ fn may_write(uid: u32, who: &Credentials, attr: &Attr, acl: Res<Bytes>) -> Res<b
     if groups.is_empty() {
         groups.extend(who.groups().next());
     }
-    Ok(groups.into_iter().any(|gid| permits(attr, acl.as_deref(), User { uid, gid }, WRITE)) || who.has(Capability::DacOverride, attr))
+    Ok(groups.into_iter().any(|gid| permits(attr, acl.as_deref(), User { uid, gid }, wanted)) || who.has(Capability::DacOverride, attr))
 }
 
 /// Whether an ACL has an `ACL_GROUP` entry for `gid`.

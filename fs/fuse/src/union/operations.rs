@@ -2,13 +2,13 @@
 
 use super::edge::{Edge, News, OpenCall};
 use crate::filesystem::{Asker, Change, Data, Entry, File, FileSystem, Lookup, Name, Open, Res, Stat, Write};
-use crate::permissions::{Permit, Restricted};
+use crate::permissions::{Ownership, Permit, Restricted};
 use crate::ring::Length;
 use crate::serve::Call;
 use crate::wire::{Listing, opcode};
 use brickraft_union::{Caller, IdMap, Standing, asked_by};
 use brickraft_vocabulary::acl::XATTR_ACCESS;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr, StatFs};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr, StatFs, if_any};
 use fuser::{INodeNo, InitFlags, KernelConfig, WriteFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
@@ -53,6 +53,20 @@ impl Edge {
             return Ok(Permit::default());
         };
         change.check(asker, &self.shown(self.union.getattr(ino)?), || self.shown_xattr(ino, XATTR_ACCESS).map(Into::into))
+    }
+
+    /// Repeats the kernel's check of a removal from a sticky directory, if the name exists.
+    fn check_removal(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
+        if asker.is_root() && self.is_root(asker) {
+            return Ok(());
+        }
+        let dir = self.shown(self.relief.patiently(|| self.union.getattr(parent.0))?);
+        if !Ownership::of(&dir).is_sticky_dir {
+            return Ok(());
+        }
+        let Some(found) = if_any(self.relief.patiently(|| self.union.lookup(parent.0, name)))? else { return Ok(()) };
+        self.forget(INodeNo(self.node(found.ino)), 1);
+        Restricted::Removal(dir.uid).check(asker, &self.shown(found.attr), || Err(Errno::ENODATA)).map(drop)
     }
 
     /// Whether the caller is root in the branches. With `uidmapping`, an ordinary user of a container may have the mount's id 0.
@@ -169,20 +183,25 @@ impl FileSystem for Edge {
         Ok(self.entry(parent, self.union.symlink(parent.0, name, target, &self.caller(asker, 0))?, seen))
     }
 
-    fn link(&self, _: Asker, node: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
+    fn link(&self, asker: Asker, node: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
+        self.permit(asker, self.ino(node.0), Some(Restricted::Link))?;
         let seen = self.life.seen();
         Ok(self.entry(parent, self.union.link(self.ino(node.0), parent.0, name)?, seen))
     }
 
-    fn unlink(&self, _: Asker, (parent, name): Name<'_>) -> Res<()> {
+    fn unlink(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
+        self.check_removal(asker, (parent, name))?;
         self.relief.patiently(|| self.union.unlink(parent.0, name))
     }
 
-    fn rmdir(&self, _: Asker, (parent, name): Name<'_>) -> Res<()> {
+    fn rmdir(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
+        self.check_removal(asker, (parent, name))?;
         self.relief.patiently(|| self.union.rmdir(parent.0, name))
     }
 
-    fn rename(&self, _: Asker, (parent, name): Name<'_>, (new_parent, new_name): Name<'_>, flags: u32) -> Res<()> {
+    fn rename(&self, asker: Asker, (parent, name): Name<'_>, (new_parent, new_name): Name<'_>, flags: u32) -> Res<()> {
+        self.check_removal(asker, (parent, name))?;
+        self.check_removal(asker, (new_parent, new_name))?;
         self.relief.patiently(|| self.union.rename(parent.0, name, new_parent.0, new_name, flags))
     }
 
