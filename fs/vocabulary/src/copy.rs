@@ -4,12 +4,14 @@
 //! permissions, quotas, leases and retries need not know of copies.
 
 use crate::caller::Caller;
-use crate::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply, SEEK_DATA, SEEK_HOLE};
+use crate::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply};
+use crate::internal::copier::{self, OneFile};
 use crate::stripe::UNIT;
 use crate::translator::Translator;
 use crate::volume::Through;
 use brickraft_driver::buffer::Buffer;
 use bytes::Bytes;
+use std::ops::Range;
 
 pub use crate::compat::copy::is_source;
 
@@ -75,80 +77,83 @@ pub fn copy_range<T: Translator + ?Sized>(
     offload: Option<&dyn Fn(CopyRange) -> Result<u64, Errno>>,
 ) -> Result<u64, Errno> {
     caller.waits()?;
-    let mut copier = Copier { volume, caller, offload, done: 0 };
-    match copier.run(range) {
-        Err(e) if copier.done == 0 => Err(e),
-        _ => Ok(copier.done),
+    let (CopyRange { from, to, .. }, source) = (range, stat(volume, caller, range.from.0)?);
+    let len = range.len.min(source.size.saturating_sub(from.1));
+    if from.0 == to.0 && from.1.abs_diff(to.1) < len {
+        return Err(Errno::EINVAL);
+    }
+    i64::try_from(to.1.saturating_add(len)).map_err(|_| Errno::EFBIG)?;
+    let (offload, is_sparse) = (offload.filter(|_| len >= OFFLOAD_BYTES_MIN), source.blocks.saturating_mul(512) < source.size);
+    let mut call = Call { volume, caller, offload, range: CopyRange { len, ..range }, is_sparse, budget: CALL_BYTES_MAX, done: 0 };
+    match copier::copy_file(&mut call, 0..len) {
+        Err(e) if call.done == 0 => Err(e),
+        _ => Ok(call.done),
     }
 }
 
-struct Copier<'a, T: ?Sized> {
+fn stat<T: Translator + ?Sized>(volume: &T, caller: &Caller, gfid: Gfid) -> Result<Attr, Errno> {
+    match volume.call_as(caller, &Fop::GetAttr { gfid }, &[])?.0 {
+        Reply::Attr(attr) if attr.kind == FileKind::File => Ok(attr),
+        Reply::Attr(attr) if attr.kind == FileKind::Dir => Err(Errno::EISDIR),
+        _ => Err(Errno::EINVAL),
+    }
+}
+
+/// One system call. Its offsets count from the start of the range.
+struct Call<'a, T: ?Sized> {
     volume: &'a T,
     caller: &'a Caller,
     offload: Option<&'a dyn Fn(CopyRange) -> Result<u64, Errno>>,
-    /// The end of the last write, from the start of the range.
+    /// It ends within the source.
+    range: CopyRange,
+    is_sparse: bool,
+    /// The data that may still be copied.
+    budget: u64,
+    /// The end of the last write.
     done: u64,
 }
 
-impl<T: Translator + ?Sized> Copier<'_, T> {
-    fn run(&mut self, range: CopyRange) -> Result<(), Errno> {
-        let (CopyRange { from, to, .. }, source) = (range, self.stat(range.from.0)?);
-        let len = range.len.min(source.size.saturating_sub(from.1));
-        if from.0 == to.0 && from.1.abs_diff(to.1) < len {
-            return Err(Errno::EINVAL);
-        }
-        i64::try_from(to.1.saturating_add(len)).map_err(|_| Errno::EFBIG)?;
-        self.offload.take_if(|_| len < OFFLOAD_BYTES_MIN);
-        let (is_sparse, mut budget) = (source.blocks.saturating_mul(512) < source.size, CALL_BYTES_MAX);
-        while self.done < len && budget > 0 {
-            let rest = range.slice(self.done, len);
-            let (hole, data) = if is_sparse { self.skip_hole(rest)? } else { (0, rest.len) };
-            let mut at = self.done + hole;
-            let end = at + data.min(budget);
-            budget -= end - at;
-            while at < end {
-                match self.copy_some(range.slice(at, end))? {
-                    0 => return Ok(()),
-                    copied => at += copied,
-                }
-                self.done = at;
-                if at < len && self.caller.is_killed() {
-                    return Ok(());
-                }
-            }
-        }
-        Ok(())
-    }
+impl<T: Translator + ?Sized> OneFile for Call<'_, T> {
+    type Error = Errno;
 
-    fn stat(&self, gfid: Gfid) -> Result<Attr, Errno> {
-        match self.volume.call_as(self.caller, &Fop::GetAttr { gfid }, &[])?.0 {
-            Reply::Attr(attr) if attr.kind == FileKind::File => Ok(attr),
-            Reply::Attr(attr) if attr.kind == FileKind::Dir => Err(Errno::EISDIR),
-            _ => Err(Errno::EINVAL),
-        }
-    }
-
-    /// Reproduces the hole at the start of a range. Returns its length, and that of the data after it. The last byte of the range counts
-    /// as data: writing it extends the destination, whereas a truncation could cut off what another writer has just added.
-    fn skip_hole(&self, CopyRange { from: (source, start), to: (gfid, offset), len, through }: CopyRange) -> Result<(u64, u64), Errno> {
-        let seek = |at, whence| match self.volume.call_as(self.caller, &Fop::Lseek { gfid: source, offset: start + at, whence }, &[]) {
-            Ok((Reply::Offset(found), _)) => Ok(found.saturating_sub(start)),
-            Ok(_) => Err(Errno::EIO),
-            Err(Errno::ENXIO) => Ok(len),
-            Err(e) => Err(e),
+    /// The last byte counts as data: writing it extends the destination, whereas a truncation could cut off what another writer has
+    /// just added.
+    fn next_data(&mut self, offset: u64) -> Result<Option<Range<u64>>, Errno> {
+        let CopyRange { from: (gfid, start), len, .. } = self.range;
+        let lseek = |at, whence| match self.volume.call_as(self.caller, &Fop::Lseek { gfid, offset: start + at, whence }, &[])?.0 {
+            Reply::Offset(found) => Ok(found.saturating_sub(start)),
+            _ => Err(Errno::EIO),
         };
-        let hole = seek(0, SEEK_DATA)?.min(len - 1);
-        let end = seek(hole, SEEK_HOLE)?.clamp(hole + 1, len);
-        if hole > 0 && offset < self.stat(gfid)?.size {
-            let punch = Fop::Fallocate { gfid, offset, len: hole, mode: FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE };
-            match self.volume.call_through_as(self.caller, &punch, &[], through) {
-                Err(Errno::EOPNOTSUPP) => return Ok((0, end)),
-                punched => drop(punched?),
-            }
-        }
-        Ok((hole, end - hole))
+        let data = if self.is_sparse { copier::next_data(offset, lseek)? } else { Some(offset..len) };
+        Ok(data.filter(|data| data.start < len).or(Some(len - 1..len)))
     }
 
+    fn copy(&mut self, Range { start, end }: Range<u64>) -> Result<u64, Errno> {
+        let copied = self.copy_some(self.range.slice(start, end.min(start + self.budget)))?;
+        if copied > 0 {
+            (self.done, self.budget) = (start + copied, self.budget.saturating_sub(copied));
+        }
+        Ok(copied)
+    }
+
+    fn punch(&mut self, Range { start, end }: Range<u64>) -> Result<bool, Errno> {
+        let CopyRange { to: (gfid, offset), len, through, .. } = self.range.slice(start, end);
+        if offset >= stat(self.volume, self.caller, gfid)?.size {
+            return Ok(true);
+        }
+        let punch = Fop::Fallocate { gfid, offset, len, mode: FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE };
+        match self.volume.call_through_as(self.caller, &punch, &[], through) {
+            Err(Errno::EOPNOTSUPP) => Ok(false),
+            punched => punched.map(|_| true),
+        }
+    }
+
+    fn is_paused(&mut self) -> bool {
+        self.budget == 0 || (self.done > 0 && self.caller.is_killed())
+    }
+}
+
+impl<T: Translator + ?Sized> Call<'_, T> {
     /// Copies the start of a range. Returns 0 only at the end of the source.
     fn copy_some(&mut self, range @ CopyRange { from, to, .. }: CopyRange) -> Result<u64, Errno> {
         match self.offload.map(|offload| offload(range)) {

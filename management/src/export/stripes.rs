@@ -3,7 +3,8 @@
 use super::{Bricks, copy};
 use brickraft_brick::internal::sparse;
 use brickraft_brick::store::extents::{self, Ranges};
-use brickraft_vocabulary::fop::{self, Attr, FileKind, Gfid, SEEK_DATA, SEEK_HOLE, TimeSpec};
+use brickraft_vocabulary::fop::{self, Attr, FileKind, Gfid, SEEK_HOLE, TimeSpec};
+use brickraft_vocabulary::internal::copier;
 use brickraft_vocabulary::stripe::reader::{Source, StripedFile};
 use brickraft_vocabulary::stripe::{ChunkSizes, Extent, Head, Layout, Measured, UNIT, XATTR_LAYOUT};
 use bytes::Bytes;
@@ -106,10 +107,7 @@ struct Joined<'a, S> {
 
 impl<S: Source> sparse::Source for Joined<'_, S> {
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
-        match self.file.seek(self.chunks, offset, SEEK_DATA) {
-            Err(fop::Errno::ENXIO) => Ok(None),
-            start => start.and_then(|start| Ok(Some(start..self.file.seek(self.chunks, start, SEEK_HOLE)?))).map_err(io_error),
-        }
+        copier::next_data(offset, |at, whence| self.file.seek(self.chunks, at, whence)).map_err(io_error)
     }
 
     fn copy_some(&self, range: Range<u64>, to: &File, offset: u64) -> io::Result<u64> {
@@ -156,11 +154,11 @@ fn units((start, end): (u64, u64)) -> impl Iterator<Item = (u64, u64)> {
 /// The ranges of the file that have space in a chunk, but no data.
 fn reserved(chunk: &File, extent: &Extent, column: usize) -> io::Result<Ranges> {
     let [first, last] = [extent.start, extent.end].map(|at| extent.chunk_offset(column, at));
-    let (mut data, mut at) = (Ranges::new(), first);
-    while let Some(next) = sparse::data_in(chunk, at..last)? {
-        data.push((next.start, next.end));
-        at = next.end;
-    }
+    let mut data = Ranges::new();
+    sparse::for_each_extent(chunk, first..last, |Range { start, end }| {
+        data.push((start, end));
+        Ok(end - start)
+    })?;
     let reserved = extents::subtract(&extents::allocated(chunk, first, last)?, &data).into_iter().flat_map(units);
     Ok(reserved.map(|(start, end)| (extent.file_offset(column, start), extent.file_offset(column, end - 1) + 1)).collect())
 }

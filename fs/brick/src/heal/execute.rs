@@ -11,8 +11,11 @@ use brickraft_copy::content::UNREADABLE;
 use brickraft_vocabulary::acl::is_local_xattr;
 use brickraft_vocabulary::fop::{Errno, FileKind, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::internal::copier;
 use brickraft_vocabulary::internal::inspect::Inspect;
 use bytes::Bytes;
+use std::cell::RefCell;
+use std::ops::Range;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Executes one call of a heal on this brick.
@@ -229,20 +232,14 @@ pub fn xattr_sum(xattrs: &[(Bytes, Bytes)]) -> u128 {
 
 /// The data in `start..end`, in order, holes left out.
 fn extents<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, start: u64, end: u64) -> Result<Vec<(u64, Bytes)>, Errno> {
-    let (mut at, mut found) = (start, Vec::new());
-    while at < end {
-        let Some((from, to)) = store.heal_next_data(gfid, at)? else { break };
-        if from >= end {
-            break;
-        }
-        let to = to.min(end);
-        let data = store.heal_read(gfid, from, usize::try_from(to - from).unwrap_or(CALL_BYTES_MAX).min(CALL_BYTES_MAX))?;
-        if data.is_empty() {
-            break; // truncated since
-        }
-        at = from + data.len() as u64;
-        found.push((from, data));
-    }
+    let (store, mut found) = (RefCell::new(store), Vec::new());
+    let next_data = |offset| Ok(store.borrow_mut().heal_next_data(gfid, offset)?.map(|(from, to)| from..to));
+    copier::copy_extents(start..end, next_data, |Range { start, end }| {
+        let data = store.borrow_mut().heal_read(gfid, start, (end - start).min(CALL_BYTES_MAX as u64) as usize)?;
+        let len = data.len() as u64;
+        found.extend((len > 0).then_some((start, data)));
+        Ok::<_, Errno>(len)
+    })?;
     Ok(found)
 }
 

@@ -1,5 +1,7 @@
-//! Copies data into a local file, and leaves out the holes. Exports and migrations use it.
+//! Local files as the source and the target of the [`copier`]. Exports and migrations use it.
 
+use brickraft_vocabulary::fop::SEEK_HOLE;
+use brickraft_vocabulary::internal::copier;
 use rustix::fs::{self, SeekFrom};
 use rustix::io::Errno;
 use std::fs::File;
@@ -29,10 +31,8 @@ pub trait Source {
 
 impl Source for File {
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
-        match fs::seek(self, SeekFrom::Data(offset)) {
-            Err(Errno::NXIO) => Ok(None),
-            start => Ok(Some(start?..fs::seek(self, SeekFrom::Hole(start?))?)),
-        }
+        let lseek = |at, whence| Ok(fs::seek(self, if whence == SEEK_HOLE { SeekFrom::Hole(at) } else { SeekFrom::Data(at) })?);
+        copier::next_data(offset, lseek).map_err(|e| io::Error::from_raw_os_error(e.0))
     }
 
     /// The file system shares the blocks if it can.
@@ -49,34 +49,26 @@ impl Source for File {
     }
 }
 
-/// The first data within `range`.
-///
-/// # Errors
-/// The source's.
-pub fn data_in(source: &impl Source, range: Range<u64>) -> io::Result<Option<Range<u64>>> {
-    let data = if range.is_empty() { None } else { source.next_data(range.start)? };
-    // A hole may have been punched between the two seeks.
-    Ok(data.filter(|data| data.start < range.end).map(|data| data.start..data.end.clamp(data.start + 1, range.end)))
-}
-
 /// Copies the data in `range` to `to`, `shift` bytes further on, and reports each amount to `copied`. False: the source was truncated
 /// meanwhile.
 ///
 /// # Errors
 /// Either file's.
-pub fn copy(source: &impl Source, mut range: Range<u64>, to: &File, shift: u64, copied: &mut dyn FnMut(u64)) -> io::Result<bool> {
-    while let Some(mut data) = data_in(source, range.clone())? {
-        while !data.is_empty() {
-            let len = source.copy_some(data.clone(), to, data.start.saturating_add(shift))?;
-            if len == 0 {
-                return Ok(false);
-            }
-            data.start += len;
-            copied(len);
-        }
-        range.start = data.end;
-    }
-    Ok(true)
+pub fn copy(source: &impl Source, range: Range<u64>, to: &File, shift: u64, copied: &mut dyn FnMut(u64)) -> io::Result<bool> {
+    let step = |data: Range<u64>| source.copy_some(data.clone(), to, data.start.saturating_add(shift)).inspect(|len| copied(*len));
+    Ok(for_each_extent(source, range, step)?.is_none())
+}
+
+/// Hands the data in `range` to `step`, which returns how much of it is done. After 0 this returns the offset at which it stopped.
+///
+/// # Errors
+/// The source's and `step`'s.
+pub fn for_each_extent(
+    source: &impl Source,
+    range: Range<u64>,
+    step: impl FnMut(Range<u64>) -> io::Result<u64>,
+) -> io::Result<Option<u64>> {
+    copier::copy_extents(range, |offset| source.next_data(offset), step)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use crate::protocol::{Data, MESSAGE_BYTES, Op, Transfer};
 use anyhow::{Context, Result, ensure};
 use brickraft_brick::internal::sparse;
 use rustix::fs::OFlags;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 /// Copies within the brick.
@@ -21,17 +22,21 @@ pub(super) fn read(tree: &Tree<'_>, transfers: Vec<Transfer>) -> Result<Data> {
     let (mut data, mut bytes) = (Data { writes: Vec::new(), rest: transfers }, 0);
     while let Some(transfer) = data.rest.last_mut() {
         let file = tree.file(&transfer.from, OFlags::RDONLY)?;
-        while let Some(next) = sparse::data_in(&file, transfer.start..transfer.end)? {
-            transfer.start = next.start;
+        let read = |Range { start, end }: Range<u64>| {
             if bytes >= MESSAGE_BYTES {
-                return Ok(data);
+                return Ok(0);
             }
-            let mut buffer = vec![0; usize::try_from(next.end - next.start)?.min(MESSAGE_BYTES)];
-            file.read_exact_at(&mut buffer, transfer.start).with_context(|| format!("read {}", show(&transfer.from)))?;
-            let offset = transfer.start.saturating_add(transfer.shift);
+            let len = (end - start).min(MESSAGE_BYTES as u64);
+            let mut buffer = vec![0; len as usize];
+            file.read_exact_at(&mut buffer, start)?;
             bytes += buffer.len() + transfer.to.len();
-            transfer.start += buffer.len() as u64;
-            data.writes.push((transfer.to.clone(), Op::Write(offset, buffer.into())));
+            data.writes.push((transfer.to.clone(), Op::Write(start.saturating_add(transfer.shift), buffer.into())));
+            Ok(len)
+        };
+        let stopped = sparse::for_each_extent(&file, transfer.start..transfer.end, read);
+        if let Some(offset) = stopped.with_context(|| format!("read {}", show(&transfer.from)))? {
+            transfer.start = offset;
+            break;
         }
         data.rest.pop();
     }

@@ -1,10 +1,11 @@
 //! [`LocalBranch`]: a branch in a directory of this host.
 
 use super::bookkeeping::Bookkeeping;
-use super::{At, Branch, Fetched, Handle, Listed, New, ObjectId, Open, Stat, copy_by_reading, copy_stretch, data_extents, one};
+use super::{At, Branch, Fetched, Handle, Listed, New, ObjectId, Open, Stat, copy_by_reading, copy_some, next_data, one};
 use crate::Res;
 use crate::asker::still_wanted;
 use brickraft_vocabulary::fop::{Errno, FileKind, SetAttr, StatFs, TimeSpec};
+use brickraft_vocabulary::internal::copier;
 use rustix::fs::{
     self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, StatxAttributes, StatxFlags, Timespec, Timestamps, UTIME_OMIT, XattrFlags,
 };
@@ -12,6 +13,7 @@ use rustix::io::ReadWriteFlags;
 use rustix::mount::{MountPropagationFlags, OpenTreeFlags, mount_change, open_tree};
 use std::io::IoSliceMut;
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
@@ -239,28 +241,14 @@ fn set_times(at: At<'_>, atime: Option<TimeSpec>, mtime: Option<TimeSpec>) -> Re
     Ok(())
 }
 
-/// Copies a stretch of a file by `step`, which is told where to begin and how much to copy at most. Where it copies nothing, that may be the end, or
-/// a file system that cannot do this (Linux 5.3 to 5.18 say the same to both): `read` has what is left. `done`: how far it came.
-fn copy_extent(
-    start: u64,
-    end: u64,
-    step: impl Fn(u64, usize) -> Res<usize>,
-    read: impl FnOnce(u64) -> Res<u64>,
-    done: &mut u64,
-) -> Res<()> {
-    let mut at = start;
-    while at < end {
-        still_wanted()?;
-        match step(at, usize::try_from(end - at).unwrap_or(usize::MAX).min(COPY_STEP_BYTES_MAX))? {
-            0 => {
-                *done = read(at)?;
-                return Ok(());
-            }
-            n => at += n as u64,
-        }
-        *done = at;
+/// Copies the start of `range` by `step`, which gets an offset and a length. If that copies nothing, the source has ended, or its file
+/// system cannot do this (Linux 5.3 to 5.18 answer both alike), so `read` decides.
+fn step_or_read(range: Range<u64>, step: impl FnOnce(u64, usize) -> Res<usize>, read: impl FnOnce(Range<u64>) -> Res<u64>) -> Res<u64> {
+    still_wanted()?;
+    match step(range.start, usize::try_from(range.end - range.start).unwrap_or(usize::MAX).min(COPY_STEP_BYTES_MAX))? {
+        0 => read(range),
+        len => Ok(len as u64),
     }
-    Ok(())
 }
 
 impl Branch for LocalBranch {
@@ -655,21 +643,19 @@ impl Branch for LocalBranch {
                 Err(_) => {}
             }
         }
-        let mut done = 0;
-        let mut each = |start, end| {
-            let step = |at, bytes| {
-                let (mut off_in, mut off_out) = (at, at);
-                Ok(fs::copy_file_range(input, Some(&mut off_in), out, Some(&mut off_out), bytes)?)
-            };
-            let read = |at| copy_stretch(self, to, at, end, &mut |at, buf| source.read(from, at, buf));
-            copy_extent(start, end, step, read, &mut done)
+        let (mut done, mut buffer) = (0, Vec::new());
+        let step = |at, bytes| {
+            let (mut off_in, mut off_out) = (at, at);
+            Ok(fs::copy_file_range(input, Some(&mut off_in), out, Some(&mut off_out), bytes)?)
+        };
+        let copy = |range: Range<u64>| {
+            let read = |range| copy_some(self, to, range, &mut buffer, &mut |at, buf| source.read(from, at, buf));
+            step_or_read(range.clone(), step, read).inspect(|len| done = if *len > 0 { range.start + len } else { done })
         };
         // In a block there is no hole worth looking for.
-        let copied = if size <= PAGE_BYTES {
-            each(0, size)
-        } else {
-            data_extents(size, &mut |at, whence| source.lseek(from, at, whence), &mut each)
-        };
+        let seek =
+            |at| Ok(if size <= PAGE_BYTES { Some(at..size) } else { next_data(at, &mut |at, whence| source.lseek(from, at, whence)) });
+        let copied = copier::copy_extents(0..size, seek, copy).map(drop);
         match copied {
             // Not between these two file systems.
             Err(Errno::EXDEV | Errno::EINVAL | Errno::EOPNOTSUPP | Errno::ENOSYS) if done == 0 => {
@@ -688,19 +674,8 @@ mod tests {
 
     #[test]
     fn nothing_copied_is_not_taken_for_the_end() {
-        let copied = |answers: &[usize]| {
-            let (left, mut done) = (std::cell::RefCell::new(answers.to_vec()), 0);
-            let mut read_from = None;
-            let read = |at| {
-                read_from = Some(at);
-                Ok(100)
-            };
-            copy_extent(10, 100, |_, _| Ok(left.borrow_mut().remove(0)), read, &mut done).expect("copied");
-            (read_from, done)
-        };
-        assert_eq!(copied(&[60, 30]), (None, 100));
-        assert_eq!(copied(&[0]), (Some(10), 100));
-        assert_eq!(copied(&[60, 0]), (Some(70), 100));
+        let copied = |answer| step_or_read(10..100, |_, _| Ok(answer), |range| Ok(range.end - range.start));
+        assert_eq!([60, 0].map(copied), [Ok(60), Ok(90)]);
     }
 
     #[test]

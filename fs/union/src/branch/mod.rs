@@ -21,6 +21,8 @@ pub use volume::{VolumeBranch, VolumeObject};
 use super::Res;
 use super::asker::still_wanted;
 use brickraft_vocabulary::fop::{Errno, FileKind, SetAttr, StatFs, TimeSpec};
+use brickraft_vocabulary::internal::copier;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -263,26 +265,10 @@ const COPY_CHUNK_BYTES_MAX: usize = 1 << 20;
 /// lseek(2) in a file that is copied.
 type Seek<'s> = &'s mut dyn FnMut(u64, u32) -> Res<u64>;
 
-/// Calls `each` with the start and the end of every stretch of data in the first `size` bytes.
-fn data_extents(size: u64, seek: Seek<'_>, each: &mut dyn FnMut(u64, u64) -> Res<()>) -> Res<()> {
-    let mut at = 0;
-    while at < size {
-        let start = match seek(at, SEEK_DATA) {
-            Ok(start) => start,
-            Err(brickraft_vocabulary::fop::Errno::ENXIO) => return Ok(()),
-            // No file system is bound to know its holes.
-            Err(_) => return each(at, size),
-        };
-        if start >= size {
-            return Ok(());
-        }
-        let end = seek(start, SEEK_HOLE)?.min(size);
-        // Somebody made a hole here since: what comes after it is data all the same.
-        let end = if start < end { end } else { size };
-        each(start, end)?;
-        at = end;
-    }
-    Ok(())
+/// The next data for the [`copier`].
+fn next_data(offset: u64, seek: Seek<'_>) -> Option<Range<u64>> {
+    // No file system is bound to know its holes.
+    copier::next_data(offset, seek).unwrap_or(Some(offset..u64::MAX))
 }
 
 fn copy_by_reading<B: Branch + ?Sized>(to_branch: &B, to: &Handle, source: &dyn Branch, from: &Handle, size: u64) -> Res<()> {
@@ -297,29 +283,21 @@ pub(super) fn copy_data<B: Branch + ?Sized>(
     seek: Seek<'_>,
     read: &mut dyn FnMut(u64, &mut [u8]) -> Res<usize>,
 ) -> Res<()> {
-    data_extents(size, seek, &mut |start, end| copy_stretch(to_branch, to, start, end, read).map(drop))?;
+    let mut buffer = Vec::new();
+    copier::copy_extents(0..size, |offset| Ok(next_data(offset, seek)), |range| copy_some(to_branch, to, range, &mut buffer, read))?;
     to_branch.set_attr(At::Open(to), &SetAttr { size: Some(size), ..SetAttr::default() })
 }
 
-/// Copies what `read` shows between `start` and `end`; how far that came: the end of the file may be before that.
-fn copy_stretch<B: Branch + ?Sized>(
+/// Copies the start of `range` through `buffer`, and returns its length.
+fn copy_some<B: Branch + ?Sized>(
     to_branch: &B,
     to: &Handle,
-    start: u64,
-    end: u64,
+    range: Range<u64>,
+    buffer: &mut Vec<u8>,
     read: &mut dyn FnMut(u64, &mut [u8]) -> Res<usize>,
 ) -> Res<u64> {
-    let mut buf = vec![0; COPY_CHUNK_BYTES_MAX.min(usize::try_from(end - start).unwrap_or(COPY_CHUNK_BYTES_MAX))];
-    let mut at = start;
-    while at < end {
-        still_wanted()?;
-        let want = buf.len().min(usize::try_from(end - at).unwrap_or(buf.len()));
-        let got = read(at, &mut buf[..want])?;
-        if got == 0 {
-            break;
-        }
-        to_branch.write(to, at, &buf[..got])?;
-        at += got as u64;
-    }
-    Ok(at)
+    still_wanted()?;
+    buffer.resize(usize::try_from(range.end - range.start).unwrap_or(usize::MAX).min(COPY_CHUNK_BYTES_MAX), 0);
+    let len = read(range.start, buffer)?;
+    to_branch.write(to, range.start, &buffer[..len]).map(|()| len as u64)
 }

@@ -1,4 +1,4 @@
-//! Copies the data of many files as one stream: small files share a read, and many reads are in flight.
+//! Feeds the [`copier`] with many files as one stream: small files share a read, and many reads are in flight.
 
 use super::cursor::Base;
 use super::fill::Item;
@@ -6,17 +6,18 @@ use super::source::{QUERIES_MAX, Reader, unreadable};
 use super::target::Writer;
 use super::walk::{CHECKPOINT_INTERVAL, Run};
 use super::window::ReadWindow;
-use super::{ApplyError, Res};
+use super::{ApplyError, Observer, Res};
 use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{
     Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, PAYLOAD_BYTES_MAX, Reply, SEEK_DATA, SEEK_HOLE,
 };
+use brickraft_vocabulary::internal::copier::{self, Files, Span};
 use brickraft_vocabulary::snapshot::Cut;
 use brickraft_vocabulary::snapshot::layout::BLOCK_BYTES;
 use brickraft_vocabulary::snapshot::query::{Answer, Query};
 use bytes::Bytes;
-use std::collections::VecDeque;
 use std::ops::Range;
+use std::time::Instant;
 
 /// Ranges that are planned at once.
 const SPANS_MAX: usize = 8192;
@@ -25,83 +26,90 @@ const PAGE_BYTES: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Unexplored,
     Data,
     Hole,
 }
 
-/// A range of the item with this index.
-type Span = (usize, Range<u64>, Kind);
+/// What one request reads, and the holes in between.
+#[derive(Default)]
+struct Request {
+    spans: Vec<(Span, Kind)>,
+    queries: Vec<Query>,
+    bytes: u64,
+}
 
-struct Copier<'a> {
+/// The spans of a request, and the data of those that are no holes.
+type Response = (Vec<(Span, Kind)>, Vec<Bytes>);
+
+/// A span's index is that of its item.
+struct Stream<'a> {
     source: Reader,
     cut: Cut,
     items: &'a [Item],
-    /// By item, and then by offset.
-    spans: VecDeque<Span>,
-    /// For each item, the offset from which on it is left to a later batch.
-    rest: Vec<Option<u64>>,
     /// For each item, whether it has holes. Only then do its zeros become holes, so a file that was written in full keeps its space.
     is_sparse: Vec<bool>,
+    next: Request,
+    reads: ReadWindow<Response>,
+    writer: Writer<'a>,
+    observer: &'a mut dyn Observer,
+    /// The progress, in bytes.
+    copied: &'a mut u64,
+    /// When the first span was taken.
+    began: Option<Instant>,
 }
 
 /// Returns the offset at which to continue with each item; `None` if its content is complete.
 pub(super) fn copy(run: &mut Run<'_>, items: &[Item]) -> Res<Vec<Option<u64>>> {
-    let is_sparse = items.iter().map(|(_, new)| new.attr.blocks.saturating_mul(512) < new.attr.size).collect();
     let (source, cut) = (run.source.clone(), run.plan.to.unwrap_or_default());
-    let mut copier = Copier { source, cut, items, spans: VecDeque::new(), rest: vec![None; items.len()], is_sparse };
-    copier.plan(if run.plan.is_in_place { cut..Cut::LIVE } else { run.plan.cuts() })?;
-    while copier.find_holes()? {}
-    let (mut writer, mut reads, began) = (run.target.writer(), ReadWindow::new(), now());
-    let mut stream = || loop {
-        while reads.has_room() && !copier.spans.is_empty() && since(began) < CHECKPOINT_INTERVAL {
-            copier.start_read(&mut reads)?;
-        }
-        let Some((spans, data)) = reads.take().transpose()? else { return Ok(()) };
-        run.cursor.progress.bytes += data.iter().map(|data| data.len() as u64).sum::<u64>();
-        copier.write(&mut writer, spans, data)?;
-        run.observer.go_on().then_some(()).ok_or(ApplyError::Cancelled)?;
+    let mut rest = vec![None; items.len()];
+    let spans = plan(&source, items, if run.plan.is_in_place { cut..Cut::LIVE } else { run.plan.cuts() }, &mut rest)?;
+    let mut stream = Stream {
+        source,
+        cut,
+        items,
+        is_sparse: items.iter().map(|(_, new)| new.attr.blocks.saturating_mul(512) < new.attr.size).collect(),
+        next: Request::default(),
+        reads: ReadWindow::new(),
+        writer: run.target.writer(),
+        observer: run.observer,
+        copied: &mut run.cursor.progress.bytes,
+        began: None,
     };
-    let streamed: Res = stream();
+    let left = copier::copy_files(&mut stream, spans).and_then(|left| stream.finish().map(|()| left));
     // No write may be in flight when the same session starts on another plan.
-    writer.flush();
-    streamed.and(writer.check())?;
-    copier.postpone(0);
-    Ok(copier.rest)
+    stream.writer.flush();
+    postpone(left?.into_iter(), &mut rest);
+    stream.writer.check().map(|()| rest)
 }
 
-impl Copier<'_> {
-    /// Finds the ranges that may differ.
-    fn plan(&mut self, cuts: Range<Cut>) -> Res {
-        let files = self.items.iter().enumerate().filter(|(_, (_, new))| new.attr.kind == FileKind::File && new.attr.size > 0);
-        let known = files.clone().map(|(_, (fill, _))| fill).filter(|fill| fill.base == Base::Known);
-        let mut changed = self.source.changed_ranges(cuts, known.map(|fill| (fill.gfid, fill.offset.unwrap_or(0))))?.into_iter();
-        for (index, (fill, new)) in files {
-            let (whole, size) = (fill.offset.unwrap_or(0)..u64::MAX, new.attr.size);
-            let (ranges, next) = (fill.base == Base::Known).then(|| changed.next()).flatten().unwrap_or((vec![whole], None));
-            self.rest[index] = next.filter(|next| *next < size);
-            ranges.into_iter().for_each(|range| self.push(index, range.start..range.end.min(size), Kind::Unexplored));
-            self.postpone(SPANS_MAX);
-        }
-        Ok(())
+/// Finds the ranges that may differ, by item and then by offset. `rest` gets those that are too many.
+fn plan(source: &Reader, items: &[Item], cuts: Range<Cut>, rest: &mut [Option<u64>]) -> Res<Vec<Span>> {
+    let files = items.iter().enumerate().filter(|(_, (_, new))| new.attr.kind == FileKind::File && new.attr.size > 0);
+    let known = files.clone().map(|(_, (fill, _))| fill).filter(|fill| fill.base == Base::Known);
+    let mut changed = source.changed_ranges(cuts, known.map(|fill| (fill.gfid, fill.offset.unwrap_or(0))))?.into_iter();
+    let mut spans = Vec::new();
+    for (index, (fill, new)) in files {
+        let (whole, size) = (fill.offset.unwrap_or(0)..u64::MAX, new.attr.size);
+        let (ranges, next) = (fill.base == Base::Known).then(|| changed.next()).flatten().unwrap_or((vec![whole], None));
+        rest[index] = next.filter(|next| *next < size);
+        spans.extend(ranges.into_iter().map(|range| (index, range.start..range.end.min(size))).filter(|(_, range)| !range.is_empty()));
+        postpone(spans.drain(SPANS_MAX.min(spans.len())..), rest);
     }
+    Ok(spans)
+}
 
-    /// Reading a short range is faster than looking for its holes.
-    fn push(&mut self, index: usize, range: Range<u64>, kind: Kind) {
-        if !range.is_empty() {
-            let is_short = kind == Kind::Unexplored && range.end - range.start <= 2 * BLOCK_BYTES;
-            self.spans.push_back((index, range, if is_short { Kind::Data } else { kind }));
-        }
-    }
+/// Leaves spans to a later batch, and with them all that follows in their files.
+fn postpone(spans: impl DoubleEndedIterator<Item = Span>, rest: &mut [Option<u64>]) {
+    spans.rev().for_each(|(index, range)| rest[index] = Some(range.start));
+}
 
-    /// Leaves all but the first `count` spans to a later batch.
-    fn postpone(&mut self, count: usize) {
-        self.spans.drain(count.min(self.spans.len())..).rev().for_each(|(index, range, _)| self.rest[index] = Some(range.start));
-    }
+impl Files for Stream<'_> {
+    type Error = ApplyError;
+    const BATCH_SPANS: usize = SPANS_MAX;
+    const BLOCK_BYTES: Option<u64> = Some(BLOCK_BYTES);
 
-    /// Explores the start of each unexplored span, and halves its rest. So many holes take few round trips. False: there was none.
-    fn find_holes(&mut self) -> Res<bool> {
-        let seeks = self.spans.iter().filter(|(.., kind)| *kind == Kind::Unexplored).flat_map(|(index, range, _)| {
+    fn next_data(&mut self, spans: &[Span]) -> Res<Vec<Option<Range<u64>>>> {
+        let seeks = spans.iter().flat_map(|(index, range)| {
             let gfid = self.source.map(self.items[*index].0.gfid);
             [SEEK_DATA, SEEK_HOLE].map(|whence| Query::At(self.cut, Fop::Lseek { gfid, offset: range.start, whence }))
         });
@@ -110,49 +118,68 @@ impl Copier<'_> {
             Err(Errno::ENXIO) => Ok(Some(u64::MAX)),
             other => other.map(|_| None),
         })?;
-        let mut found = offsets.chunks(2);
-        for (index, Range { start, end }, kind) in std::mem::take(&mut self.spans) {
-            let (kind, stop) = match (kind == Kind::Unexplored).then(|| found.next()).flatten() {
-                Some(&[data, _]) if data > start => (Kind::Hole, data.min(end)),
-                Some(&[_, hole]) => (Kind::Data, hole.clamp(start + 1, end)),
-                _ => (kind, end),
-            };
-            self.is_sparse[index] |= kind == Kind::Hole || stop < end;
-            let middle = (stop.midpoint(end) / BLOCK_BYTES * BLOCK_BYTES).max(stop);
-            for (range, kind) in [(start..stop, kind), (stop..middle, Kind::Unexplored), (middle..end, Kind::Unexplored)] {
-                self.push(index, range, kind);
-            }
-        }
-        self.postpone(SPANS_MAX);
-        Ok(!offsets.is_empty())
+        let found = spans.iter().zip(offsets.as_chunks().0).map(|((index, range), &[data, hole])| {
+            self.is_sparse[*index] |= data > range.start || hole < range.end;
+            Some(data..hole.max(data))
+        });
+        Ok(found.collect())
     }
 
-    /// Takes as many spans as one request can read.
-    fn start_read(&mut self, reads: &mut ReadWindow<(Vec<Span>, Vec<Bytes>)>) -> Res {
-        let (mut spans, mut queries, mut room) = (Vec::new(), Vec::new(), PAYLOAD_BYTES_MAX as u64);
-        while let Some(&mut (index, ref mut range, kind)) = self.spans.front_mut() {
-            let (offset, len) =
-                (range.start, (range.end - range.start).min(if kind == Kind::Data { PAYLOAD_BYTES_MAX as u64 } else { u64::MAX }));
-            if kind == Kind::Data {
-                if len > room || queries.len() == QUERIES_MAX {
-                    break;
-                }
-                room -= len;
-                queries.push(Query::At(self.cut, Fop::Read { gfid: self.source.map(self.items[index].0.gfid), offset, len: len as u32 }));
-            }
-            range.start += len;
-            spans.push((index, offset..range.start, kind));
-            if range.is_empty() {
-                self.spans.pop_front();
-            }
+    fn copy(&mut self, (index, Range { start: offset, end }): Span) -> Res<u64> {
+        let len = (end - offset).min(PAYLOAD_BYTES_MAX as u64);
+        if self.next.bytes + len > PAYLOAD_BYTES_MAX as u64 || self.next.queries.len() == QUERIES_MAX {
+            self.start_read()?;
         }
-        let source = self.source.clone();
-        reads.start(move || Ok((spans, source.ask(queries.into_iter(), |answer| Ok(Some(answer?.1)))?)))
+        let gfid = self.source.map(self.items[index].0.gfid);
+        self.next.queries.push(Query::At(self.cut, Fop::Read { gfid, offset, len: len as u32 }));
+        self.next.bytes += len;
+        self.take((index, offset..offset + len), Kind::Data);
+        Ok(len)
     }
 
-    fn write(&self, writer: &mut Writer<'_>, spans: Vec<Span>, data: Vec<Bytes>) -> Res {
-        let mut data = data.into_iter();
-        for (index, Range { start, end }, kind) in spans {
+    fn punch(&mut self, span: Span) -> Res<bool> {
+        self.take(span, Kind::Hole);
+        Ok(true)
+    }
+
+    fn is_paused(&mut self) -> bool {
+        self.began.is_some_and(|began| since(began) >= CHECKPOINT_INTERVAL)
+    }
+}
+
+impl Stream<'_> {
+    fn take(&mut self, span: Span, kind: Kind) {
+        self.began.get_or_insert_with(now);
+        self.next.spans.push((span, kind));
+    }
+
+    /// Sends the next request, and waits until the window has room for another.
+    fn start_read(&mut self) -> Res {
+        let (Request { spans, queries, .. }, source) = (std::mem::take(&mut self.next), self.source.clone());
+        self.reads.start(move || Ok((spans, source.ask(queries.into_iter(), |answer| Ok(Some(answer?.1)))?)))?;
+        while !self.reads.has_room() && self.receive()? {}
+        Ok(())
+    }
+
+    /// Writes the data of one read. False: none was in flight.
+    fn receive(&mut self) -> Res<bool> {
+        let Some((spans, data)) = self.reads.take().transpose()? else { return Ok(false) };
+        *self.copied += data.iter().map(|data| data.len() as u64).sum::<u64>();
+        self.write(spans, data)?;
+        self.observer.go_on().then_some(true).ok_or(ApplyError::Cancelled)
+    }
+
+    fn finish(&mut self) -> Res {
+        if !self.next.spans.is_empty() {
+            self.start_read()?;
+        }
+        while self.receive()? {}
+        Ok(())
+    }
+
+    fn write(&mut self, spans: Vec<(Span, Kind)>, data: Vec<Bytes>) -> Res {
+        let (mut data, writer) = (data.into_iter(), &mut self.writer);
+        for ((index, Range { start, end }), kind) in spans {
             let (gfid, punches) = (self.items[index].0.gfid, self.items[index].0.base != Base::Empty);
             let mut put = |offset, len, data: Option<&[u8]>| match data {
                 Some(data) => writer.push(Fop::Write { gfid, offset }, data),

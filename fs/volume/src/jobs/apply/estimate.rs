@@ -6,7 +6,7 @@
 use super::cursor::{Cursor, Listing, Progress};
 use super::fill::chunks;
 use super::source::{QUERIES_MAX, Reader};
-use super::walk::PENDING_MAX;
+use super::walk::{CHECKPOINT_INTERVAL, PENDING_MAX};
 use super::{Plan, Res};
 use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{Attr, Bucket, FileKind, Gfid};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// A name or an object takes about as long as this much data.
 const ITEM_BYTES: u64 = 16 << 10;
 /// The walk's time at one checkpoint.
-const SLICE: Duration = Duration::from_secs(2);
+const SLICE: Duration = Duration::from_secs(CHECKPOINT_INTERVAL.as_secs() / 5);
 /// Objects, and pages of names or objects, in one step of the walk.
 const OBJECTS_MAX: usize = 8 * QUERIES_MAX;
 const PAGES_MAX: usize = 32;
