@@ -157,7 +157,8 @@ fn a_former_owner_changes_no_name(ours: &Path, theirs: &Path) {
     let mut changes: Vec<&(dyn Fn() -> std::io::Result<()> + Sync)> = Vec::new();
     let (remove, rename) = (|| fs::remove_file(&file), || fs::rename(&file, ours.join("sticky/renamed")));
     changes.extend([&remove as &(dyn Fn() -> _ + Sync), &rename]);
-    if fs::read("/proc/sys/fs/protected_hardlinks").expect("the setting") == b"1\n" {
+    let are_links_protected = fs::read("/proc/sys/fs/protected_hardlinks").expect("the setting") == b"1\n";
+    if are_links_protected {
         changes.push(&link);
     }
     for change in changes.repeat(5) {
@@ -170,7 +171,11 @@ fn a_former_owner_changes_no_name(ours: &Path, theirs: &Path) {
     }
     chown(theirs.join("sticky/renamed"), Some(0), Some(0)).expect("chown");
     fs::set_permissions(ours.join("sticky/renamed"), Permissions::from_mode(0o666)).expect("chmod");
-    as_user(USER, || fs::hard_link(ours.join("sticky/renamed"), &other)).expect("who may read and write a file may link it");
+    let link = || fs::hard_link(ours.join("sticky/renamed"), &other);
+    as_user(USER, link).expect("who may read and write a file may link it");
+    fs::remove_file(&other).expect("remove");
+    fs::set_permissions(theirs.join("sticky/renamed"), Permissions::from_mode(0o4666)).expect("chmod");
+    assert_eq!(as_user(USER, link).is_err(), are_links_protected, "a link to root's set-user-id file");
 }
 
 #[test]
@@ -179,18 +184,35 @@ fn a_former_owner_neither_links_a_file_nor_removes_it_from_a_sticky_directory() 
     a_former_owner_changes_no_name(&ours.dir, &theirs.dir);
 }
 
-#[test]
-fn a_former_owner_changes_nothing_through_a_union() {
+/// Runs `test` on a union and its only branch. `prefix` is a command that starts the union.
+fn with_union(prefix: &[&str], test: impl FnOnce(&Path, &Path)) {
     let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir().expect("temporary directory");
     let [branch, top] = ["branch", "top"].map(|name| dir.path().join(name));
     [&branch, &top].into_iter().try_for_each(fs::create_dir).expect("mkdir");
     fs::write(branch.join("ready"), "").expect("write");
-    let mut union = command([BRICKRAFT, "union", "--foreground", "-o", &format!("br={}=rw", branch.display())]);
-    union.arg(&top);
+    let mut union = command(["env"]);
+    union.args(prefix).args([BRICKRAFT, "union", "--foreground", "-o", &format!("br={}=rw", branch.display())]).arg(&top);
     let _mounted = (Unmount(top.clone()), Daemon::spawn(union, &dir.path().join("log")));
     wait_for("the union", crate::cluster::PATIENCE, || top.join("ready").exists().then_some(()));
-    a_former_owner_is_refused(&top, &branch);
-    a_former_owner_changes_no_name(&top, &branch);
+    test(&top, &branch);
+}
+
+#[test]
+fn a_former_owner_changes_nothing_through_a_union() {
+    with_union(&[], |top, branch| {
+        a_former_owner_is_refused(top, branch);
+        a_former_owner_changes_no_name(top, branch);
+    });
+}
+
+#[test]
+fn a_union_in_its_own_pid_namespace_honours_the_groups_and_capabilities_of_callers_outside() {
+    with_union(&["unshare", "--pid", "--fork", "--kill-child"], |top, _| {
+        let script = "mkdir -m 1777 sticky; cd sticky; touch file; chown 1001:2000 file; chmod 660 file
+            setpriv --reuid=1234 --regid=1234 --groups=2000 ln file link
+            setpriv --reuid=1234 --inh-caps=+fowner --ambient-caps=+fowner sh -ec 'chmod 600 file; rm -f file link'";
+        run(command(["sh", "-ec", script]).current_dir(top));
+    });
 }
 
 #[test]

@@ -80,10 +80,20 @@ impl Credentials {
 
     /// In another user namespace a capability applies only to objects whose owner and group are mapped there.
     pub(super) fn has(&self, capability: Capability, object: &Attr) -> bool {
+        self.has_over(capability, object.uid, Some(object.gid))
+    }
+
+    /// `CAP_FOWNER` where only the owner must be mapped, as in the kernel's `inode_owner_or_capable`.
+    pub(super) fn may_act_as_owner(&self, object: &Attr) -> bool {
+        self.has_over(Capability::Fowner, object.uid, None)
+    }
+
+    fn has_over(&self, capability: Capability, uid: u32, gid: Option<u32>) -> bool {
         // The thread may act with other credentials than /proc shows, as under overlayfs.
         let is_same_user = self.asker.is_anonymous() || self.numbers("Uid:").last() == Some(self.asker.user.uid);
         let is_effective = u64::from_str_radix(self.field("CapEff:"), 16).is_ok_and(|set| set & (1 << capability as u32) != 0);
-        let is_mapped = || inner_id(&self.read("uid_map"), object.uid).and(inner_id(&self.read("gid_map"), object.gid)).is_some();
+        let is_mapped =
+            || inner_id(&self.read("uid_map"), uid).is_some() && gid.is_none_or(|gid| inner_id(&self.read("gid_map"), gid).is_some());
         is_effective && is_same_user && (self.is_in_our_namespace() || self.is_idmapped() || is_mapped())
     }
 }

@@ -27,11 +27,13 @@ pub(super) struct Ownership {
     uid: u32,
     gid: u32,
     pub(super) is_sticky_dir: bool,
+    is_plain_file: bool,
 }
 
 impl Ownership {
     pub(super) fn of(attr: &Attr) -> Self {
-        Self { uid: attr.uid, gid: attr.gid, is_sticky_dir: attr.kind == FileKind::Dir && attr.mode & STICKY != 0 }
+        let is_sticky_dir = attr.kind == FileKind::Dir && attr.mode & STICKY != 0;
+        Self { uid: attr.uid, gid: attr.gid, is_sticky_dir, is_plain_file: is_plain_file(attr) }
     }
 }
 
@@ -102,10 +104,10 @@ impl<'a> Restricted<'a> {
         // For an anonymous caller that is root or cannot be found, the kernel's decision stands.
         let Some(User { uid, .. }) = who.user().filter(|user| !asker.is_anonymous() || user.uid != 0) else { return Ok(Permit::default()) };
         let (is_owner, mut group) = (uid == attr.uid, attr.gid);
-        let acts_as_owner = || is_owner || who.has(Capability::Fowner, attr);
+        let acts_as_owner = || is_owner || who.may_act_as_owner(attr);
         let is_allowed = match self {
             Self::Acl => acts_as_owner(),
-            Self::Removal(dir_owner) => uid == dir_owner || acts_as_owner(),
+            Self::Removal(dir_owner) => uid == dir_owner || is_owner || who.has(Capability::Fowner, attr),
             Self::Link => {
                 acts_as_owner() || (is_plain_file(attr) && may_access(uid, &who, attr, acl(), READ | WRITE)?) || !are_hard_links_protected()
             }

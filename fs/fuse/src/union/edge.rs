@@ -4,6 +4,7 @@ use super::UnionMountOptions;
 use super::cache::{Kernel, drop_attributes};
 use super::lifetime::Lifetimes;
 use super::opens::{Candidate, Looked, Opens, PASSED_BYTES_MIN};
+use super::owners::Owners;
 use super::relief::Relief;
 use super::running::runs;
 use crate::filesystem::Open;
@@ -49,6 +50,7 @@ pub(super) struct Edge {
     pub(super) relief: Arc<Relief>,
     /// Open files, with `passthrough` alone.
     pub(super) opens: Arc<Opens>,
+    pub(super) owners: Owners,
     /// The kernel passes files through.
     pub(super) passes: OnceLock<bool>,
     /// Requests come by rings.

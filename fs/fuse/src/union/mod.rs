@@ -44,6 +44,7 @@ mod losses;
 mod notify;
 mod opens;
 mod operations;
+mod owners;
 mod relief;
 mod running;
 
@@ -161,6 +162,7 @@ impl UnionMount {
             options,
             relief: Arc::default(),
             opens: Arc::default(),
+            owners: owners::Owners::default(),
             passes: OnceLock::new(),
             ring: by_ring,
             mounted: OnceLock::new(),

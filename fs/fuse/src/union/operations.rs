@@ -2,7 +2,7 @@
 
 use super::edge::{Edge, News, OpenCall};
 use crate::filesystem::{Asker, Change, Data, Entry, File, FileSystem, Lookup, Name, Open, Res, Stat, Write};
-use crate::permissions::{Ownership, Permit, Restricted};
+use crate::permissions::{Ownership, Permit, Restricted, SET_GID};
 use crate::ring::Length;
 use crate::serve::Call;
 use crate::wire::{Listing, opcode};
@@ -33,17 +33,19 @@ impl Edge {
         Ok(self.union.overlay().map_xattr(name, self.union.getxattr(ino, name)?, IdMap::shown))
     }
 
-    fn stat(&self, ino: u64, attr: Attr, seen: u64) -> Stat {
-        Stat { number: ino, ttl: self.life.attr(ino, &attr, seen), attr: self.shown(attr) }
+    fn stat(&self, (node, ino): (INodeNo, u64), attr: Attr, seen: u64) -> Stat {
+        let stat = Stat { number: ino, ttl: self.life.attr(ino, &attr, seen), attr: self.shown(attr) };
+        self.owners.note(node.0, &stat.attr);
+        stat
     }
 
     fn entry(&self, parent: INodeNo, found: brickraft_union::Entry, seen: u64) -> Entry {
         let (ino, name_ttl) = (INodeNo(self.node(found.ino)), self.life.name(parent, seen));
-        Entry { ino, generation: found.generation, name_ttl, stat: self.stat(found.ino, found.attr, seen) }
+        Entry { ino, generation: found.generation, name_ttl, stat: self.stat((ino, found.ino), found.attr, seen) }
     }
 
-    /// Repeats the kernel's permission check, because the owner may have changed in the branch.
-    fn permit(&self, asker: Asker, ino: u64, change: Option<Restricted<'_>>) -> Res<Permit> {
+    /// Repeats the kernel's permission check if the owner may have changed in the branch.
+    fn permit(&self, asker: Asker, node: INodeNo, change: Option<Restricted<'_>>) -> Res<Permit> {
         // With `writeback` the kernel stores a file's mtime in the name of any user who flushes it.
         let is_flush = |change: &Restricted<'_>| {
             self.options.writeback
@@ -52,10 +54,18 @@ impl Edge {
         let Some(change) = change.filter(|change| !(asker.is_root() && self.is_root(asker) || is_flush(change))) else {
             return Ok(Permit::default());
         };
-        change.check(asker, &self.shown(self.union.getattr(ino)?), || self.shown_xattr(ino, XATTR_ACCESS).map(Into::into))
+        let ino = self.ino(node.0);
+        let attr = self.shown(self.union.getattr(ino)?);
+        // The kernel leaves it to us whether an ACL clears set-group-id.
+        let decides_set_gid = matches!(change, Restricted::Acl) && attr.mode & SET_GID != 0;
+        if self.owners.is_current(node.0, &attr) && !decides_set_gid {
+            return Ok(Permit::default());
+        }
+        change.check(asker, &attr, || self.shown_xattr(ino, XATTR_ACCESS).map(Into::into))
     }
 
-    /// Repeats the kernel's check of a removal from a sticky directory, if the name exists.
+    /// Repeats the kernel's check of a removal from a sticky directory, if the name exists. The kernel has just refreshed the
+    /// directory, but not the object.
     fn check_removal(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
         if asker.is_root() && self.is_root(asker) {
             return Ok(());
@@ -65,8 +75,12 @@ impl Edge {
             return Ok(());
         }
         let Some(found) = if_any(self.relief.patiently(|| self.union.lookup(parent.0, name)))? else { return Ok(()) };
-        self.forget(INodeNo(self.node(found.ino)), 1);
-        Restricted::Removal(dir.uid).check(asker, &self.shown(found.attr), || Err(Errno::ENODATA)).map(drop)
+        let (node, attr) = (self.node(found.ino), self.shown(found.attr));
+        self.forget(INodeNo(node), 1);
+        if self.owners.is_current(node, &attr) {
+            return Ok(());
+        }
+        Restricted::Removal(dir.uid).check(asker, &attr, || Err(Errno::ENODATA)).map(drop)
     }
 
     /// Whether the caller is root in the branches. With `uidmapping`, an ordinary user of a container may have the mount's id 0.
@@ -162,6 +176,7 @@ impl FileSystem for Edge {
     fn forget(&self, node: INodeNo, count: u64) {
         let ino = self.ino(node.0);
         if self.union.forget(ino, count) {
+            [ino].into_iter().chain(self.opens.moved(ino)).for_each(|node| self.owners.forget(node));
             self.opens.losses.forget(ino);
             if let Some(opens) = self.opens() {
                 opens.forget(ino);
@@ -184,7 +199,7 @@ impl FileSystem for Edge {
     }
 
     fn link(&self, asker: Asker, node: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
-        self.permit(asker, self.ino(node.0), Some(Restricted::Link))?;
+        self.permit(asker, node, Some(Restricted::Link))?;
         let seen = self.life.seen();
         Ok(self.entry(parent, self.union.link(self.ino(node.0), parent.0, name)?, seen))
     }
@@ -245,17 +260,19 @@ impl FileSystem for Edge {
 
     fn getattr(&self, _: Asker, node: INodeNo, _: bool) -> Res<Stat> {
         let (seen, ino) = (self.life.seen(), self.ino(node.0));
-        Ok(self.stat(ino, self.union.getattr(ino)?, seen))
+        Ok(self.stat((node, ino), self.union.getattr(ino)?, seen))
     }
 
     fn setattr(&self, asker: Asker, node: INodeNo, change: Change) -> Res<Stat> {
-        let set = self.permit(asker, self.ino(node.0), Restricted::attributes(&change))?.limit(&change.set);
+        let set = self.permit(asker, node, Restricted::attributes(&change))?.limit(&change.set);
         let ids = self.union.overlay();
         let set = SetAttr { uid: set.uid.map(|uid| ids.uids.stored(uid)), gid: set.gid.map(|gid| ids.gids.stored(gid)), ..set };
         // By the device a union takes root, and nobody else, to have CAP_FSETID.
         let kill_priv = if self.ring { change.kill_priv } else { set.mode.is_none() && set.size.is_some() && !self.is_root(asker) };
         let (seen, ino) = (self.life.seen(), self.ino(node.0));
-        Ok(self.stat(ino, self.set_attr(ino, &set, kill_priv)?, seen))
+        let stat = self.stat((node, ino), self.set_attr(ino, &set, kill_priv)?, seen);
+        self.owners.reset(node.0, &stat.attr);
+        Ok(stat)
     }
 
     fn readlink(&self, _: Asker, node: INodeNo) -> Res<Data> {
@@ -267,7 +284,7 @@ impl FileSystem for Edge {
             return Err(Errno::EPERM);
         }
         let ino = self.ino(node.0);
-        if (self.permit(asker, ino, Restricted::xattr(name, true))?.clears_set_gid || clears_set_gid) && name == XATTR_ACCESS {
+        if (self.permit(asker, node, Restricted::xattr(name, true))?.clears_set_gid || clears_set_gid) && name == XATTR_ACCESS {
             let mode = self.union.getattr(ino)?.mode;
             let cleared = Permit { clears_set_gid: true }.limit(&SetAttr { mode: Some(mode), ..SetAttr::default() });
             if cleared.mode != Some(mode) {
@@ -289,7 +306,7 @@ impl FileSystem for Edge {
         if self.own_xattr(node.0, name).is_some() {
             return Err(Errno::EPERM);
         }
-        self.permit(asker, self.ino(node.0), Restricted::xattr(name, true))?;
+        self.permit(asker, node, Restricted::xattr(name, true))?;
         self.union.removexattr(self.ino(node.0), name)
     }
 
