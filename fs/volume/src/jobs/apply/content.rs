@@ -49,7 +49,7 @@ struct Stream<'a> {
     /// For each item, whether it has holes. Only then do its zeros become holes, so a file that was written in full keeps its space.
     is_sparse: Vec<bool>,
     next: Request,
-    reads: ReadWindow<Response>,
+    reads: ReadWindow<'a, Response>,
     writer: Writer<'a>,
     observer: &'a mut dyn Observer,
     /// The progress, in bytes.
@@ -69,7 +69,7 @@ pub(super) fn copy(run: &mut Run<'_>, items: &[Item]) -> Res<Vec<Option<u64>>> {
         items,
         is_sparse: items.iter().map(|(_, new)| new.attr.blocks.saturating_mul(512) < new.attr.size).collect(),
         next: Request::default(),
-        reads: ReadWindow::new(),
+        reads: ReadWindow::new(&mut run.read_limit),
         writer: run.target.writer(),
         observer: run.observer,
         copied: &mut run.cursor.progress.bytes,
@@ -155,8 +155,8 @@ impl Stream<'_> {
 
     /// Sends the next request, and waits until the window has room for another.
     fn start_read(&mut self) -> Res {
-        let (Request { spans, queries, .. }, source) = (std::mem::take(&mut self.next), self.source.clone());
-        self.reads.start(move || Ok((spans, source.ask(queries.into_iter(), |answer| Ok(Some(answer?.1)))?)))?;
+        let (Request { spans, queries, bytes }, source) = (std::mem::take(&mut self.next), self.source.clone());
+        self.reads.start(bytes, move || Ok((spans, source.ask(queries.into_iter(), |answer| Ok(Some(answer?.1)))?)))?;
         while !self.reads.has_room() && self.receive()? {}
         Ok(())
     }

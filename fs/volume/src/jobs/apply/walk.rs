@@ -4,6 +4,7 @@ use super::cursor::{Base, Cursor, Fill, Listing, Pass};
 use super::estimate::Estimator;
 use super::source::{Reader, unreadable};
 use super::target::{Name, Target, leave, lookup};
+use super::window::Limit;
 use super::{ApplyError, Observer, Plan, Res, Source, attach, detach, fill};
 use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
@@ -34,6 +35,7 @@ pub(super) struct Run<'a> {
     pub target: &'a mut Target,
     pub cursor: Cursor,
     pub observer: &'a mut dyn Observer,
+    pub read_limit: Limit,
     estimator: Estimator,
     last_checkpoint: Instant,
     /// Pages to ask for next. Those that do not fit into a batch are asked for again.
@@ -61,7 +63,17 @@ impl<'a> Run<'a> {
     pub fn start(target: &'a mut Target, source: Arc<dyn Source>, plan: Plan, cursor: Cursor, observer: &'a mut dyn Observer) -> Res<Self> {
         target.await_claim()?;
         let (source, estimator) = (Reader { source, derivation: plan.derivation }, Estimator::new(plan, &cursor));
-        Ok(Self { plan, source, target, cursor, observer, estimator, last_checkpoint: now(), width: PAGES_MAX / 2 })
+        Ok(Self {
+            plan,
+            source,
+            target,
+            cursor,
+            observer,
+            read_limit: Limit::new(),
+            estimator,
+            last_checkpoint: now(),
+            width: PAGES_MAX / 2,
+        })
     }
 
     /// A run that removes the parked directories in its cursor, with all that the target has below them.
