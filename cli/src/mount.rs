@@ -162,7 +162,8 @@ struct Parsed {
 }
 
 pub(super) fn seconds(name: &str, value: &str) -> Result<Duration> {
-    let s: f64 = value.parse().map_err(|_| anyhow!("option {name}={value}: not a number of seconds"))?;
+    let s = crate::config::numbers::seconds(value)
+        .ok_or_else(|| anyhow!("option {name}={value}: not a number of seconds, or a duration such as 2min"))?;
     ensure!((0.0..=86_400.0).contains(&s), "option {name}={value}: must be from 0 to 86400 seconds");
     Ok(Duration::from_secs_f64(s))
 }

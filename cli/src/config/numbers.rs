@@ -5,6 +5,11 @@ use brickraft_net::duration::parse_duration;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+/// Reads a number of seconds, or a duration with its unit.
+pub(crate) fn seconds(text: &str) -> Option<f64> {
+    text.parse().ok().or_else(|| Some(parse_duration(text)?.as_secs_f64()))
+}
+
 /// What a number counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Counts {

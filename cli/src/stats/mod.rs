@@ -39,7 +39,7 @@ pub(crate) struct StatsArgs {
 }
 
 fn interval(text: &str) -> Result<Duration> {
-    let seconds = text.strip_suffix('s').unwrap_or(text).parse().ok().filter(|seconds| (0.1..=86_400.0).contains(seconds));
+    let seconds = crate::config::numbers::seconds(text).filter(|seconds| (0.1..=86_400.0).contains(seconds));
     seconds.map(Duration::from_secs_f64).context("expected a number of seconds from 0.1 to 86400")
 }
 

@@ -9,9 +9,11 @@ use brickraft_fs::volume::options::{self, Found, NOTES, OPTIONS, OptionError, US
 use brickraft_fs::volume::record::VolumeRecord;
 use brickraft_management::protocol::{Ask, VolumeInfo};
 use brickraft_management::snapshot::SnapshotRequest;
+use brickraft_net::duration::parse_duration;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+const IN_SECONDS: [&str; 3] = ["features.expiry-time", "network.session-timeout", "storage.sync-interval"];
 const SET_USAGE: &str = "usage: brickraft volume set NAME OPTION VALUE [OPTION VALUE]..., or brickraft volume set help";
 
 /// Adds what was probably meant.
@@ -27,6 +29,12 @@ fn nearest(typed: &str) -> String {
     if whole.is_empty() { did_you_mean(typed, options::names().map(end)) } else { whole }
 }
 
+/// A duration with a unit, as the number that an option of seconds stores.
+fn in_seconds(key: &str, value: &str) -> Option<String> {
+    options::find(key).ok().filter(|found| IN_SECONDS.contains(&found.key()))?;
+    parse_duration(value).map(|duration| duration.as_secs_f64().to_string())
+}
+
 /// Reads `OPTION VALUE...`; `OPTION=VALUE` is what the options of mounts look like.
 fn pairs(words: &[String]) -> Result<Vec<(String, String)>> {
     let mut pairs = Vec::new();
@@ -40,8 +48,9 @@ fn pairs(words: &[String]) -> Result<Vec<(String, String)>> {
             options::find(key).map_err(|e| explain(&e))?;
             bail!("option {key}: the value is missing; {SET_USAGE}")
         };
-        options::read(key, value).map_err(|e| explain(&e))?;
-        pairs.push((key.to_owned(), value.to_owned()));
+        let value = in_seconds(key, value).unwrap_or_else(|| value.to_owned());
+        options::read(key, &value).map_err(|e| explain(&e))?;
+        pairs.push((key.to_owned(), value));
     }
     ensure!(!pairs.is_empty(), "{SET_USAGE}");
     Ok(pairs)
@@ -144,7 +153,9 @@ mod tests {
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         let both = read("auth.allow 10.0.0.* read-only=on").expect("two");
         assert_eq!(both, [pair("auth.allow", "10.0.0.*"), pair("read-only", "on")]);
+        assert_eq!(read("expiry-time 1d session-timeout=30").expect("two"), [pair("expiry-time", "86400"), pair("session-timeout", "30")]);
         for (typed, answer) in [
+            ("sync-interval 1d", "from 0 to 3600"),
             ("auth.alow *", "did you mean `auth.allow`?"),
             ("features.raed-only on", "did you mean `features.read-only`?"),
             ("raed-only on", "did you mean `read-only`?"),
