@@ -153,6 +153,9 @@ fn a_cluster_with_snapshots_is_upgraded() {
     for program in [&old, BRICKRAFT] {
         restart(&mut lab.hosts[0], program);
         step(&lab);
+        // 0.4.0 could become the leader, and would skip it.
+        let added = lab.hosts[1].output(&["volume", "snapshot", "schedule", "add", "year", "rep", "@yearly", "--keep", "1"]);
+        assert_eq!(added.status.success(), program == BRICKRAFT, "{added:?}");
     }
     let (new_mount, written, h3) = (rep.new.clone(), rep.finish(), &lab.hosts[2]);
     assert!(h3.ok(&["volume", "info", "rep"]).contains("Format Level: 4"));

@@ -91,6 +91,8 @@ fn a_failing_schedule_is_reported_prunes_nothing_and_is_retried() {
     let said = text(&host.output(&["status"]).stdout);
     assert!(said.starts_with("DEGRADED") && said.contains("secret: rep has reached the limit of 2"), "{said}");
     assert_eq!(names(host), before);
+    let jobs = host.ok(&["jobs"]);
+    assert!(jobs.lines().any(|job| job.starts_with("snapshot-schedule ") && job.contains("failing")), "{jobs}");
     wait_for("the metric", HEAL, || {
         figure(&page(host), "brickraft_snapshot_schedules_failing", &[("volume", "rep")]).filter(|n| *n == 1.0)
     });

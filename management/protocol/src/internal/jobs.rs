@@ -14,7 +14,7 @@ pub struct JobStatus {
     pub volume: Option<String>,
     /// `HOST:/DIR`.
     pub brick: Option<String>,
-    /// The directory that it restores or clones to.
+    /// The directory that it restores or clones to, or takes snapshots of.
     pub path: Option<String>,
     /// `running`, `retrying`, `failing`, or what the job itself says.
     pub state: String,

@@ -73,6 +73,15 @@ pub async fn initial_level(cx: &Context, view: &ClusterView, wanted: Option<Form
     Ok((lowest, Some(format!("the volume has format level {lowest}, because {host} runs an older release (brickraft volume upgrade)"))))
 }
 
+/// Refuses `feature` while a reachable server that may become the leader does not support `level`.
+pub async fn check_pool_level(cx: &Context, view: &ClusterView, level: FormatLevel, feature: &str) -> Result<()> {
+    for (server, supported) in pool_levels(cx, view).await {
+        let Ok(supported) = supported else { continue };
+        ensure!(supported >= level, "{feature}: {}", old_server(&server.host, supported));
+    }
+    Ok(())
+}
+
 /// Refuses a server that could not run a brick of `level`.
 pub async fn check_server_level(cx: &Context, view: &ClusterView, node: NodeId, level: FormatLevel) -> Result<()> {
     let Some(server) = view.nodes.get(&node).filter(|_| node != cx.node) else { return Ok(()) };

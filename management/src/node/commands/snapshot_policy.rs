@@ -1,10 +1,11 @@
 //! `volume snapshot config`, `schedule` and `status`.
 
+use super::levels::check_pool_level;
 use super::survey::host::HostSurveyor;
 use super::survey::snapshots::{local_space, report};
 use crate::node::context::{Change, Context, Expect, TRIES_MAX, clock_s, exists, select, unchanged, value};
 use crate::node::controllers::projects::records::ProjectRecords;
-use crate::node::controllers::schedules::cron::Cron;
+use crate::node::controllers::schedules::{compat::is_read_by_0_4, cron::Cron};
 use crate::node::controllers::snapshots;
 use crate::node::security::disclose;
 use crate::protocol::ANSWER_TIMEOUT;
@@ -105,6 +106,10 @@ async fn add_schedule(cx: &Context, records: &ProjectRecords, asked: &Schedule) 
     );
     ensure!((1..SCOPE_SNAPSHOTS_MAX).contains(&asked.keep), "the count to keep must be from 1 to {}", SCOPE_SNAPSHOTS_MAX - 1);
     Cron::parse(&asked.when)?;
+    if !is_read_by_0_4(&asked.when) {
+        let feature = format!("older releases cannot run {:?}, so write it with *, N, N-M and */STEP only", asked.when);
+        check_pool_level(cx, &view, FormatLevel::V5, &feature).await?;
+    }
     ensure!(record.format_level() >= FormatLevel::V4, "snapshots need format level 4 (brickraft volume upgrade {volume})");
     let new = Schedule { volume_id: record.id.clone(), path, last: None, next: clock_s(), error: None, ..asked.clone() };
     let (key, taken) = (new.key(), format!("volume {volume} already has a schedule {name}; choose another name, or delete it first"));

@@ -3,8 +3,9 @@
 use crate::geo;
 use crate::node::context::clock_s;
 use crate::node::controllers::walks::check_progress;
-use crate::records::{ClusterView, VolumeRecord};
+use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use crate::snapshot_job::{Job, JobKind, JobState, Progress};
+use crate::snapshot_policy::Schedule;
 use crate::survey::{Heal, Move, Survey};
 use brickraft_management_protocol::internal::jobs::{JobError, JobStatus};
 use brickraft_volume::rebalance::{RebalanceState, needs_operator};
@@ -19,12 +20,12 @@ fn error(text: Option<&str>, is_permanent: bool) -> Option<JobError> {
     text.map(|text| JobError { text: text.to_owned(), is_permanent, ..JobError::default() })
 }
 
-/// Rebalances, checks, restores, clones and geo-replication sessions.
+/// Rebalances, checks, restores, clones, geo-replication sessions, and the snapshot schedules that fail.
 pub fn recorded(view: &ClusterView) -> Vec<JobStatus> {
     let of_volumes = view.volumes.values().flat_map(|volume| [rebalance(volume), check(view, volume)]).flatten();
     let copies = view.snapshot_jobs.values().filter(|job| !job.is_finished()).map(restore_or_clone);
     let sessions = view.volumes.values().filter_map(|volume| Some(geo_replication(&volume.name, view.geo.get(&volume.id)?)));
-    of_volumes.chain(copies).chain(sessions).collect()
+    of_volumes.chain(copies).chain(sessions).chain(view.schedules().filter_map(|schedule| failing_schedule(view, schedule))).collect()
 }
 
 /// The heals and scrubs of all bricks.
@@ -59,6 +60,13 @@ fn check(view: &ClusterView, volume: &VolumeRecord) -> Option<JobStatus> {
     // Its thread is a service, which knows whether the error lasts.
     let state = if running.why.is_some() { JobStatus::RETRYING } else { JobStatus::RUNNING }.to_owned();
     Some(JobStatus { state, percent, left_s, ..job("check", &volume.name, error(running.why.as_deref(), false)) })
+}
+
+fn failing_schedule(view: &ClusterView, schedule: &Schedule) -> Option<JobStatus> {
+    let volume = view.volumes.get(&schedule.volume).filter(|volume| volume.id == schedule.volume_id)?;
+    let problem = schedule.problem(clock_s()).filter(|_| volume.status == VolumeStatus::Started)?;
+    let status = job("snapshot-schedule", &volume.name, error(Some(&format!("{}: {problem}", schedule.name)), false));
+    Some(JobStatus { path: Some(schedule.path.clone()), ..status })
 }
 
 fn restore_or_clone(copy: &Job) -> JobStatus {

@@ -3,6 +3,7 @@
 //! A run takes the snapshot of a time slot, deletes the schedule's oldest ones, and then records the slot. The snapshot is named after
 //! the slot, so any leader can repeat a run. Age is the order of cuts, and snapshots are kept by count, so a wrong clock expires none.
 
+pub mod compat;
 pub mod cron;
 
 use super::snapshots::{self, coordinator::Coordinator};
