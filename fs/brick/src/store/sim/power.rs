@@ -107,15 +107,32 @@ impl Journal {
         for images in self.changes.iter().take(keep as usize) {
             apply(&mut nodes, images);
         }
-        self.lose_unsynced_data(&mut nodes, rng);
+        self.lose_unsynced_data(&mut nodes, keep as usize, rng);
         nodes
     }
 
-    /// Each file keeps what was synced, and of the rest what happened to be written.
-    fn lose_unsynced_data(&self, nodes: &mut Nodes, rng: &mut SmallRng) {
+    /// The smallest size of each file in the first `count` changes, since its last sync.
+    fn smallest_sizes(&self, count: usize) -> BTreeMap<Gfid, u64> {
+        let mut sizes = BTreeMap::new();
+        for (images, at) in self.changes.iter().take(count).zip(self.base_at..) {
+            let unsynced = images.iter().filter(|(gfid, _)| self.synced.get(gfid).is_none_or(|(synced_at, _)| *synced_at <= at));
+            for (gfid, size) in unsynced.filter_map(|(gfid, node)| Some((*gfid, node.as_ref()?.content.size))) {
+                sizes.entry(gfid).and_modify(|smallest: &mut u64| *smallest = size.min(*smallest)).or_insert(size);
+            }
+        }
+        sizes
+    }
+
+    /// Each file keeps what was synced, and of the rest what happened to be written. A truncation among the first `committed` changes
+    /// holds: ext4 and XFS journal it in order with the file's attributes.
+    fn lose_unsynced_data(&self, nodes: &mut Nodes, committed: usize, rng: &mut SmallRng) {
+        let smallest_sizes = self.smallest_sizes(committed);
         for (gfid, node) in nodes {
             let synced = self.synced.get(gfid).map(|(_, n)| n).or_else(|| self.base.get(gfid));
-            let durable = synced.map(|n| n.content.clone()).unwrap_or_default();
+            let mut durable = synced.map(|n| n.content.clone()).unwrap_or_default();
+            if let Some(&size) = smallest_sizes.get(gfid).filter(|size| **size < durable.size) {
+                durable.truncate(size);
+            }
             if !same(&durable, &node.content) {
                 let mixed = mix(&durable, &node.content, rng);
                 Arc::make_mut(node).content = mixed;
@@ -188,7 +205,7 @@ impl SimStore {
         }
         if self.latched {
             self.change_log.clear();
-            self.journal.lose_unsynced_data(&mut self.tree.nodes, rng);
+            self.journal.lose_unsynced_data(&mut self.tree.nodes, 0, rng);
         }
         self.restart();
     }
