@@ -45,12 +45,9 @@ impl Host {
         for sub in ["disk", "mnt", "mnt2"] {
             fs::create_dir_all(dir.join(sub)).expect("make the host's directories");
         }
-        let mut holder = netns
-            .command(["sh", "-c", "echo up; exec sleep 1800"])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("start the host");
+        // It keeps the namespaces until its input is closed, so it lasts as long as the test does.
+        let mut holder =
+            netns.command(["sh", "-c", "echo up; exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start the host");
         let mut line = String::new();
         BufReader::new(holder.stdout.take().expect("piped")).read_line(&mut line).expect("the host is up");
         let host = Self { name: format!("h{number}"), program: BRICKRAFT.to_owned(), dir, data, server: None, holder, netns, etc };
