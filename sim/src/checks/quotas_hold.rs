@@ -32,7 +32,8 @@ fn stored(store: &mut SimStore, project: ProjectId) -> [u64; 2] {
     {
         after = Some(*last);
         for (gfid, kind, _) in page {
-            if store.query(&Fop::GetXattr { gfid, name: XATTR_LABEL.into() }) == Ok(Reply::Data(project.label()))
+            if let Ok(Reply::Data(label)) = store.query(&Fop::GetXattr { gfid, name: XATTR_LABEL.into() })
+                && ProjectId::from_label(&label) == project
                 && let Ok(Reply::Attr(attr)) = store.query(&Fop::GetAttr { gfid })
             {
                 sum[0] += if kind == FileKind::File { (attr.blocks * 512).min(attr.size).next_multiple_of(4096) } else { 0 };

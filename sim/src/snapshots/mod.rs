@@ -23,8 +23,11 @@ use crate::workload::Workload;
 use crate::world::{VOLUME, World};
 use brickraft_brick::heal::HealStore;
 use brickraft_driver::task::sleep;
+use brickraft_engine::kv::types::{Keyspace, RangeRequest};
 use brickraft_management::protocol::Ask;
+use brickraft_management::records::ClusterView;
 use brickraft_vocabulary::fop::FileKind;
+use brickraft_vocabulary::project::Project;
 use brickraft_vocabulary::snapshot::layout::{is_hidden, is_marker};
 use catalog::{Catalog, Snapshot};
 use change::Change;
@@ -202,7 +205,22 @@ impl Fixture {
             self.catalog.delete_any().await;
             sleep(random_ms(0, 2_500)).await;
         }
+        self.wait_for_projects(|_| false).await;
         self.check_bricks(VOLUME, &tree).await;
+    }
+
+    /// Waits until the record of each project `is_settled`. Until then labels change in the background.
+    async fn wait_for_projects(&self, is_settled: fn(&Project) -> bool) {
+        let request = RangeRequest { key: "project/".into(), range_end: "project0".into(), ..RangeRequest::default() };
+        eventually("the end of the labelling", async || {
+            let member = pick(&self.world.servers).member().ok_or("a server is down")?;
+            let records = member.range(Keyspace::System, &request, false).await.map_err(|e| e.to_string())?.0.kvs;
+            let mut view = ClusterView::default();
+            records.iter().for_each(|record| view.apply(&record.key, Some(&record.value), 1));
+            let unsettled = view.projects.values().flat_map(|projects| projects.iter()).find(|(_, project)| !is_settled(project));
+            unsettled.map_or(Ok(()), |project| Err(format!("{project:?}")))
+        })
+        .await;
     }
 
     async fn check_bricks(&self, volume: &str, tree: &Tree) {

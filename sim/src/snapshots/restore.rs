@@ -12,6 +12,7 @@ use crate::os::{chance, elapsed, pick, random_ms};
 use crate::world::VOLUME;
 use brickraft_driver::task::sleep;
 use brickraft_management::snapshot_job::{Job, JobRequest, JobState};
+use brickraft_vocabulary::project::Phase;
 use std::rc::Rc;
 
 /// Starts a job once, although answers get lost, and waits for its end. Sometimes it tries to cancel or force the job.
@@ -51,6 +52,7 @@ async fn restore(fixture: &mut Fixture, snapshot: &Snapshot) -> Option<Rc<Snapsh
     model.pause().await;
     let (request, target) = (JobRequest::SnapshotRestore { volume: VOLUME.into(), name: name.clone() }, format!("{VOLUME}{scope}"));
     let Job { state, safety, .. } = fixture.during_faults(run_job(request, name, &target)).await;
+    fixture.wait_for_projects(|project| project.phase != Phase::Labelling).await;
     let undo = match safety {
         Some(safety) => Some(fixture.catalog.add(safety, scope, model.timeline(scope, elapsed())).await),
         None => None,
