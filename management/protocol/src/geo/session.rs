@@ -235,6 +235,19 @@ impl Session {
         }
     }
 
+    /// Whether it is demoted, and has sent what it takes for its last round.
+    #[must_use]
+    pub fn is_handing_over(&self) -> bool {
+        (self.role, self.sync) == (Role::Demoted, SyncState::Done)
+    }
+
+    /// The volume has changed after that round.
+    pub fn send_again(&mut self) {
+        if self.is_handing_over() {
+            self.sync = SyncState::Waiting;
+        }
+    }
+
     /// Counts bytes that have crossed the link.
     pub fn count(&mut self, bytes: u64) {
         self.total_bytes += bytes;
@@ -263,7 +276,7 @@ impl Session {
     pub fn yield_to(&mut self, theirs: &Position) -> Result<()> {
         let next = theirs.term.saturating_add(1);
         match self.role {
-            Role::Demoted if self.sync == SyncState::Done && (self.term, &self.base_id()) == (theirs.term, &theirs.base) => {
+            _ if self.is_handing_over() && (self.term, &self.base_id()) == (theirs.term, &theirs.base) => {
                 self.term = next;
                 self.begin_resync();
             }

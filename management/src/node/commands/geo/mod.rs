@@ -14,7 +14,7 @@ use crate::node::controllers::geo::side::{Side, Site};
 use crate::node::security::{Caller, access, disclose, is_secure};
 use crate::records::ClusterView;
 use crate::snapshot::Origin;
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use brickraft_volume::apply::WHOLE_VOLUME;
 use serde_json::Value;
 use std::rc::Rc;
@@ -110,8 +110,12 @@ impl GeoCommands {
             Call::Cancel => side.update(&|session| session.attempt += 1).await?,
             Call::Yield(theirs) => {
                 let session = side.read().await?;
-                if let Some(base) = session.common().filter(|_| session.role == Role::Demoted && !session.sync.is_pending()) {
-                    ensure!(!Reader::new(side).await?.has_changed(base.cut).await?, "it has unsent changes; run `demote` there again");
+                // Servers finish what departed mounts have begun, also on a read-only volume.
+                if let Some(base) = session.common().filter(|_| session.is_handing_over())
+                    && Reader::new(side).await?.has_changed(base.cut).await?
+                {
+                    side.update(&Session::send_again).await?;
+                    bail!("it has changed since its last round, and is sending another; try again when `status` there shows no round");
                 }
                 side.try_update(&|session, _| session.yield_to(&theirs)).await?
             }
