@@ -1,11 +1,11 @@
 //! What only the primary's disk has lost is never saved into a snapshot.
 
-use super::{MIB, assert_content, content, create, delete, start_volume, write_durably};
+use super::{MIB, assert_content, content, create, delete, start_volume, start_volume_with, write_durably};
 use crate::bad_copies::rot;
 use crate::lab::{HEAL, Lab};
 use crate::support::{command, run, wait_for};
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The directories of the primaries, once all bricks are in sync.
@@ -14,6 +14,10 @@ fn primary_bricks(lab: &Lab, groups: usize) -> Vec<PathBuf> {
     let status = lab.hosts[0].json(&["volume", "status", "rep"]);
     let primaries = (0..2 * groups).filter(|n| status[0]["bricks"][n]["state"] == "primary");
     primaries.map(|n| lab.hosts[n % 2].path(lab.hosts[n % 2].brick(&format!("g{}", n / 2)))).collect()
+}
+
+fn shell(dir: &Path, script: &str) -> String {
+    run(command(["sh", "-ec", script]).current_dir(dir))
 }
 
 /// Runs `script` on each group's primary, between two changes of a file that a snapshot has.
@@ -59,7 +63,6 @@ fn lost_records_are_not_saved_again_from_the_live_state() {
     start_volume(&mut lab, 1, 2);
     let host = &lab.hosts[0];
     let mnt = host.mount("h1", "rep", "mnt");
-    let shell = |dir: &Path, script: &str| run(command(["sh", "-ec", script]).current_dir(dir));
     let losses = ["-type l -regex '.*/[0-9a-f]*'", "-type l -name name", "-name '*.names'", "-name '*.data' -o -name '*.map'"];
     for lost in losses {
         shell(&mnt, "echo old > file; echo old > name");
@@ -75,6 +78,38 @@ fn lost_records_are_not_saved_again_from_the_live_state() {
         host.ok(&["volume", "snapshot", "delete", "all"]);
         wait_for("the trim", HEAL, || shell(&versions, "ls -I snapshots").is_empty().then_some(()));
     }
+}
+
+#[test]
+fn a_removed_file_is_kept_although_a_primary_without_seals_has_lost_its_record() {
+    let mut lab = Lab::of(2);
+    start_volume_with(&mut lab, 1, 2, &["--format-level", "4"]);
+    let host = &lab.hosts[0];
+    let mnt = host.mount("h1", "rep", "mnt");
+    shell(&mnt, "echo old > file; sync file .");
+    create(host, "before", "rep");
+    shell(&mnt, "chmod 600 file; sync file");
+    let versions = primary_bricks(&lab, 1)[0].join(".brickraft/far");
+    assert_ne!(shell(&versions, "find . -path ./snapshots -prune -o -type l -regex '.*/[0-9a-f]*' -print -exec rm {} +"), "");
+    shell(&mnt, "rm file; sync .");
+    assert_eq!(shell(&mnt, "cat .snaps/before/file"), "old\n");
+}
+
+#[test]
+fn a_file_with_a_broken_seal_is_repaired_before_it_is_saved() {
+    let mut lab = Lab::of(2);
+    start_volume(&mut lab, 1, 2);
+    let host = &lab.hosts[0];
+    let mnt = host.mount("h1", "rep", "mnt");
+    shell(&mnt, "echo old > file; chmod 600 file; sync file .");
+    create(host, "before", "rep");
+    let primary = primary_bricks(&lab, 1);
+    // With the name in the mount's cache, the removal needs no lookup, which would have the file repaired first.
+    shell(&mnt, "stat file");
+    std::fs::set_permissions(primary[0].join("file"), PermissionsExt::from_mode(0o666)).expect("chmod");
+    std::fs::remove_file(mnt.join("file")).and_then(|()| File::open(&mnt)?.sync_all()).expect("remove");
+    assert_eq!(shell(&mnt, "stat -c %a .snaps/before/file; cat .snaps/before/file"), "600\nold\n");
+    assert_eq!(primary_bricks(&lab, 1), primary);
 }
 
 #[test]

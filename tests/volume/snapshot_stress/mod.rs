@@ -16,12 +16,16 @@ const MIB: usize = 1 << 20;
 
 /// Makes a cluster of h1 and h2, with the volume `rep`. With several groups, files are striped beyond 4 MiB.
 fn start_volume(lab: &mut Lab, groups: usize, copies: usize) {
+    start_volume_with(lab, groups, copies, &[]);
+}
+
+fn start_volume_with(lab: &mut Lab, groups: usize, copies: usize, flags: &[&str]) {
     lab.hosts[..2].iter_mut().for_each(Host::start);
     let host = &lab.hosts[0];
     host.ok(&["peer", "probe", "h2"]);
     let bricks: Vec<_> = (0..groups * copies).map(|n| lab.hosts[n % 2].brick_name(&format!("g{}", n / copies))).collect();
     let replica = if copies == 2 { &["replica", "2"][..] } else { &[] };
-    host.ok(&[&["volume", "create", "rep"], replica, &Vec::from_iter(bricks.iter().map(String::as_str))].concat());
+    host.ok(&[&["volume", "create", "rep"], replica, &Vec::from_iter(bricks.iter().map(String::as_str)), flags].concat());
     host.ok(&["volume", "set", "rep", "features.shard-block-size", "4MB"]);
     host.ok(&["volume", "start", "rep"]);
     host.wait_in_sync("rep");

@@ -17,9 +17,12 @@ use brickraft_vocabulary::wire::LEASE;
 use futures_util::StreamExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
 /// Objects of one request that are saved at once. They share their flushes.
 const OBJECTS_MAX: usize = 64;
+/// After a round that has ended with its tenure.
+const RETRY_PAUSE: Duration = Duration::from_millis(2);
 
 /// An operation and its payload.
 pub(crate) type Change<'a> = (&'a Fop, &'a [u8]);
@@ -83,8 +86,12 @@ impl BrickServer {
                 return false;
             }
             let tenure = round.job.tenure;
-            if Box::pin(round.run()).await.is_err() && Job::new(self).is_ok_and(|job| job.tenure == tenure) {
-                break;
+            if Box::pin(round.run()).await.is_err() {
+                if Job::new(self).is_ok_and(|job| job.tenure == tenure) || since(began) > 2 * LEASE {
+                    break;
+                }
+                // A round that meets damage fails without any wait, and the repair runs on this thread.
+                task::sleep(RETRY_PAUSE).await;
             }
         }
         true

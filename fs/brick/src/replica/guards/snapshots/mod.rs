@@ -17,8 +17,8 @@ use crate::touches::{Touch, named_objects, touches};
 use brickraft_driver::mutation::SnapshotMutation;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, TimeSpec, if_any};
 use brickraft_vocabulary::project::XATTR_LABEL;
-use brickraft_vocabulary::snapshot::Label;
 use brickraft_vocabulary::snapshot::layout::{self, Version, is_hidden, is_hidden_name, is_marker};
+use brickraft_vocabulary::snapshot::{Cut, Label};
 use index::CutIndex;
 use markers::Markers;
 use reserve::Reserve;
@@ -157,8 +157,17 @@ impl Snapshots {
         if !self.is_active(cx) || SnapshotMutation::DestroyDeletedFile.is_on() {
             return false;
         }
+        let covering = read_label(cx, gfid)
+            .ok()
+            .and_then(|label| self.markers(cx).ok()?.newest_covering(label.project, Cut::LIVE).filter(|cut| label.born < *cut));
         let Ok(cuts) = self.index.cuts(cx, gfid.bucket()) else { return true };
-        let may_have = |version: Version| cx.store.query(&version.find()) != Err(Errno::ENOENT) || cx.has_wrong_names(version.dir());
+        let may_have = |version: Version| {
+            // Only a seal shows that this disk has not lost the version, which another copy would bring back.
+            let is_sealed = |cx: &mut Cx| cx.store.seals().is_some() && !cx.lacks_seal(version.dir());
+            cx.store.query(&version.find()) != Err(Errno::ENOENT)
+                || cx.has_wrong_names(version.dir())
+                || (covering == Some(version.cut) && cx.group.members.len() > 1 && !is_sealed(cx))
+        };
         cuts.iter().rev().map(|&cut| Version { gfid, cut }).any(may_have) || cx.has_wrong_names(layout::past_dir(gfid.bucket()))
     }
 }
