@@ -13,8 +13,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// A writer runs at full speed while a test waits for it, and for this many steps more, which the test's next fault interrupts.
-/// Otherwise it pauses between steps, except in a soak run.
+/// Otherwise it pauses between steps, except at the start of a soak run.
 const BURST_STEPS: usize = 60;
+/// The length of that start. Each scrub takes longer for what was written during the last, so an unpaced writer would fill the disks.
+const UNPACED_STEPS_MAX: usize = 20_000;
 
 /// What became of one step.
 #[derive(Debug)]
@@ -93,7 +95,7 @@ impl Writer {
                 }
                 steps.push(Step { number, began, ended: Instant::now(), result });
                 if count.load(Ordering::Relaxed) >= goal.load(Ordering::Relaxed) {
-                    std::thread::sleep(Duration::from_millis(short_or_soak(100, 0)));
+                    std::thread::sleep(Duration::from_millis(if number < short_or_soak(0, UNPACED_STEPS_MAX) { 0 } else { 100 }));
                 }
             }
             steps
