@@ -159,6 +159,15 @@ fn diff_and_restore_follow_what_has_changed() {
     snapshot(host, "delete all");
 }
 
+#[test]
+fn diff_lists_a_striped_file_whose_writer_has_kept_its_mtime() {
+    let (lab, mnt) = one_server(2);
+    sh(&mnt, "yes | head -c 12M > written; cp written touched; truncate -s 12M filled; touch -d 2020-01-01 *");
+    snapshot(&lab.hosts[0], "create s v no-timestamp");
+    sh(&mnt, "for f in written filled; do echo x | dd of=$f bs=1M seek=11 conv=notrunc,fsync status=none; done; touch -d 2020-01-01 *");
+    assert_eq!(lab.hosts[0].ok(&words("diff s")), "M\t/filled\nM\t/written\n");
+}
+
 fn await_job(host: &Host, target: &str, is_reached: impl Fn(&Value) -> bool) {
     wait_for("the job's next state", HEAL, || is_reached(&snapshot(host, &format!("jobs {target}"))[0]).then_some(()));
 }

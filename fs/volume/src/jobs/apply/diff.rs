@@ -4,6 +4,7 @@
 //! directories around it. Memory grows with the number of changed objects that both snapshots have.
 
 use super::cursor::Listing;
+use super::fill::chunks;
 use super::source::Reader;
 use super::{ApplyError, Res};
 use crate::jobs::maintenance::Maintenance;
@@ -162,20 +163,34 @@ impl Changed {
             (attr.mode, attr.uid, attr.gid, attr.mtime, (attr.kind == FileKind::File).then_some(attr.size), visible)
         };
         let pairs = source.describe(Some(cuts.start), objects)?.into_iter().zip(source.describe(Some(cuts.end), objects)?);
-        let mut alike = Vec::new();
+        // Objects with data, each with the file that it belongs to.
+        let (mut alike, mut columns) = (Vec::new(), Vec::new());
         for (old, new) in pairs.filter_map(|(old, new)| old.zip(new)) {
             let attr = new.attr.clone();
             self.dirs.extend((attr.kind == FileKind::Dir).then_some(attr.gfid));
+            // A layout that cannot be read hides no change of the head itself.
+            let striped = chunks(&new).unwrap_or_default();
             if state(old) != state(new) {
                 self.modified.insert(attr.gfid);
             } else if attr.kind == FileKind::File {
-                alike.push(attr);
+                columns.extend(striped.into_iter().map(|chunk| (chunk, attr.gfid)));
+                alike.push((attr.gfid, attr));
+            }
+        }
+        let (gfids, size) = (Vec::from_iter(columns.iter().map(|(chunk, _)| *chunk)), |chunk: &Object| chunk.attr.size);
+        let pairs = source.describe(Some(cuts.start), &gfids)?.into_iter().zip(source.describe(Some(cuts.end), &gfids)?);
+        for ((old, new), (_, file)) in pairs.zip(columns) {
+            if old.as_ref().map_or(0, size) != new.as_ref().map_or(0, size) {
+                self.modified.insert(file);
+            } else {
+                alike.extend(old.and(new).map(|chunk| (file, chunk.attr)));
             }
         }
         // A writer can set the mtime back.
-        let ranges = source.changed_ranges(cuts.clone(), alike.iter().map(|file| (file.gfid, 0)))?;
-        let written = alike.iter().zip(ranges).filter(|(file, (ranges, _))| ranges.first().is_some_and(|first| first.start < file.size));
-        self.modified.extend(written.map(|(file, _)| file.gfid));
+        let ranges = source.changed_ranges(cuts.clone(), alike.iter().map(|(_, part)| (part.gfid, 0)))?;
+        let written =
+            alike.iter().zip(ranges).filter(|((_, part), (ranges, _))| ranges.first().is_some_and(|first| first.start < part.size));
+        self.modified.extend(written.map(|((file, _), _)| file));
         Ok(())
     }
 }
