@@ -89,7 +89,9 @@ fn a_secured_pool_replaces_a_brick_during_a_rebalance_with_a_spare_that_is_large
     h1.ok(&["volume", "add-brick", "rep", &new, &b3]);
     whole(h1, &[&b1, &b2, &new, &b3]);
     h1.ok(&["volume", "set", "rep", "cluster.quorum-type", "fixed", "cluster.quorum-count", "2"]);
-    run(&mut h2.command(["sh", "-ec", "mkdir $0; mkfs.ext4 -q -b 4096 $0.img 32M; mount -o loop $0.img $0", &h2.brick("small")]));
+    // It is large enough, but a neighbour has filled it.
+    let small = "mkdir $0; mkfs.ext4 -q -m 0 -b 4096 $0.img 4G; mount -o loop $0.img $0; fallocate -l $(($(df --output=avail $0 | tail -1) - 2048))K $0/full";
+    run(&mut h2.command(["sh", "-ec", small, &h2.brick("small")]));
     h1.ok(&["pool", "spare", "add", &h2.brick_name("small/spare")]);
     h1.ok(&["pool", "set", "failed-disk-delay", "1s"]);
 

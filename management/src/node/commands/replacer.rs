@@ -123,18 +123,18 @@ async fn replace_first(cx: &Context, view: &ClusterView, lost: Vec<Lost<'_>>) ->
     Ok(())
 }
 
-/// Refuses a spare that is smaller than what the group's primary uses of its file system. Its heal would never end.
+/// Refuses a spare with less free space than what the group's primary uses of its file system. Its heal would never end.
 async fn check_size(cx: &Context, view: &ClusterView, old: &BrickRecord, spare: &Spare) -> Result<()> {
     let disk = async |node, volume: &str, id| {
         let all: Vec<BrickDetail> = cx.ask_node(view, node, Ask::BrickDetail { volume: volume.into() }, PEER_ANSWER).await?;
         anyhow::Ok(all.into_iter().find(|brick| brick.id == id).and_then(|brick| brick.disk.ok()))
     };
     // 0.3.0 does not report spares, and a failed disk shows in the next step.
-    let Some(size) = disk(spare.node, SPARE_VOLUME, spare.id).await?.map(|disk| disk.total_bytes) else { return Ok(()) };
+    let Some(free) = disk(spare.node, SPARE_VOLUME, spare.id).await?.map(|disk| disk.free_bytes) else { return Ok(()) };
     let source = view.group(&old.volume, old.group).and_then(|group| view.bricks.get(&group.primary)).context("the primary is unknown")?;
     let found = disk(source.node, &old.volume, source.id).await?.with_context(|| format!("the size of {source} is unknown"))?;
     let used = found.total_bytes.saturating_sub(found.free_bytes);
-    ensure!(used <= size, "it is too small: it has {} MiB, and the disk of {source} holds {} MiB", size >> 20, used >> 20);
+    ensure!(used <= free, "it is too small: it has {} MiB free, and the disk of {source} holds {} MiB", free >> 20, used >> 20);
     Ok(())
 }
 
