@@ -215,6 +215,23 @@ fn rounds_resume_and_the_credential_can_only_receive() {
 }
 
 #[test]
+fn a_target_that_has_lost_a_group_does_not_pass_for_a_whole_copy() {
+    let mut lab = two_sites();
+    lab.hosts[1].kill();
+    sh(&lab.hosts[1], "disk", "rm -r copy1");
+    lab.hosts[1].start();
+    let [h1, h2] = &lab.hosts[..] else { panic!("two hosts") };
+    let drop_group = || h2.output(&["volume", "remove-brick", "copy", &h2.brick_name("copy1"), "force"]).status.success().then_some(());
+    wait_for("the removal of the group", HEAL, drop_group);
+    let reports_loss = |status: &Value| status["error"].as_str().is_some_and(|error| error.contains("has lost files"));
+    until(h2, "the target's report", reports_loss);
+    geo(h1, "rep config interval 1s");
+    until(h1, "the source's report", reports_loss);
+    refused(h2, &words("volume geo-replication copy promote"), "has lost files");
+    assert_eq!(geo(h2, "copy promote force")["role"], "source");
+}
+
+#[test]
 fn a_volume_of_the_same_cluster_is_a_target_until_its_session_is_deleted() {
     let mut lab = Lab::of(1);
     let host = &mut lab.hosts[0];

@@ -19,6 +19,9 @@ const INTERVAL_S_MAX: u64 = 7 * 24 * 3600;
 /// Addresses of the other side that are kept, and the bytes of each.
 const SERVERS_MAX: usize = 8;
 const ADDRESS_BYTES_MAX: usize = 261;
+/// See [`Session::is_incomplete`].
+const INCOMPLETE: &str = "the target has lost files with a replica group, and filling it again is not supported yet; \
+                          `delete` the session on both sides, and `create` one with an empty target";
 
 /// Mounts can write only to a source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -186,6 +189,9 @@ pub struct Session {
     /// That error stays until an operator or a repair removes its cause.
     #[serde(default)]
     pub is_error_permanent: bool,
+    /// At the target: it has lost files of its base, which no later round would send.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
 }
 
 impl Session {
@@ -233,6 +239,19 @@ impl Session {
         if was_sending && self.sync == SyncState::Waiting {
             self.sync = SyncState::Done;
         }
+    }
+
+    /// The volume has lost a replica group with its files.
+    pub fn note_loss(&mut self) {
+        if matches!(self.role, Role::Target | Role::Resyncing | Role::Superseded) {
+            (self.is_incomplete, self.error, self.is_error_permanent) = (true, Some(INCOMPLETE.into()), true);
+        }
+    }
+
+    /// Refuses what would take the target for a whole copy.
+    pub fn check_complete(&self) -> Result<()> {
+        ensure!(!self.is_incomplete, INCOMPLETE);
+        Ok(())
     }
 
     /// Whether it is demoted, and has sent what it takes for its last round.
@@ -317,7 +336,9 @@ impl Session {
                 self.role = Source;
                 self.interrupt();
             }
+            (Command::Promote { force: false }, Target) if self.is_incomplete => bail!(INCOMPLETE),
             (Command::Promote { .. }, Target) | (Command::Promote { force: true }, Superseded) => {
+                self.is_incomplete = false;
                 self.role = if self.role == Target { Promoting } else { Source };
                 (self.term, self.attempt, self.schedule) = (self.term.saturating_add(1), self.attempt + 1, Schedule::Started);
             }

@@ -4,6 +4,7 @@ use super::health::volume_clients;
 use super::levels::check_recorded;
 use super::placement::{check_placement, find_bricks, place_bricks, prepare_bricks, release_bricks};
 use super::recover::examine_volume;
+use crate::geo::geo_key;
 use crate::node::context::{Change, Context, Expect, TRIES_MAX, brick_names, exists, is_rebalancing, is_refusal, not_started, unchanged};
 use crate::node::controllers::primaries::first_configs;
 use crate::protocol::{ClientStatus, RebalanceReport};
@@ -167,7 +168,7 @@ pub async fn remove_commit(cx: &Context, name: &str, bricks: &[String]) -> Resul
     let named = bricks.join(" ");
     ensure!(!holds, "these bricks still hold data: `brickraft volume remove-brick {name} {named} start` moves it to the others first");
     examine_volume(cx, &view, volume).await?;
-    commit_removal(cx, &view, volume.clone(), &groups).await?;
+    commit_removal(cx, &view, volume.clone(), &groups, false).await?;
     let records: Vec<BrickRecord> = gone.iter().filter_map(|brick| view.bricks.get(brick)).cloned().collect();
     release_bricks(cx, &view, &volume.id, &records).await;
     Ok(json!({}))
@@ -204,7 +205,7 @@ pub async fn drop_groups(cx: &Context, view: &ClusterView, volume: &VolumeRecord
         rebalance.interrupted.retain(|moving| !groups.contains(&moving.from));
         rebalance.salvage(lost.iter().copied());
     }
-    commit_removal(cx, view, next, &groups).await?;
+    commit_removal(cx, view, next, &groups, !lost.is_empty()).await?;
     tracing::warn!(volume = name, ?groups, "dropped replica groups that are lost");
     let warning = "the files of these bricks are gone from the volume. Anything below their directories that other bricks hold \
                    appears in lost+found";
@@ -212,7 +213,7 @@ pub async fn drop_groups(cx: &Context, view: &ClusterView, volume: &VolumeRecord
 }
 
 /// Commits `next` without these groups, which hold no buckets in it.
-async fn commit_removal(cx: &Context, view: &ClusterView, mut next: VolumeRecord, groups: &[usize]) -> Result<()> {
+async fn commit_removal(cx: &Context, view: &ClusterView, mut next: VolumeRecord, groups: &[usize], loses_files: bool) -> Result<()> {
     let name = &next.name.clone();
     let gone: Vec<BrickId> = groups.iter().flat_map(|group| next.groups[*group].clone()).collect();
     groups.iter().for_each(|group| next.groups[*group].clear());
@@ -227,5 +228,15 @@ async fn commit_removal(cx: &Context, view: &ClusterView, mut next: VolumeRecord
     }
     let mut changes: Vec<_> = groups.iter().map(|group| Change::Delete(group_key(name, *group))).collect();
     changes.extend(gone.iter().map(|brick| Change::Delete(brick_key(*brick))));
-    commit_planned(cx, view, &next, &[], &changes).await
+    let mut expect = Vec::new();
+    if loses_files {
+        let key = geo_key(&next.id);
+        let latest = cx.cluster.read().await?;
+        expect.push(unchanged(&latest, &key));
+        if let Some(mut session) = latest.geo.get(&next.id).cloned() {
+            session.note_loss();
+            changes.push(Change::Put(key, serde_json::to_vec(&session)?));
+        }
+    }
+    commit_planned(cx, view, &next, &expect, &changes).await
 }

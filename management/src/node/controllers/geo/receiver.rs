@@ -43,6 +43,7 @@ impl Receivers {
         let session = side
             .try_update(&|session, _| {
                 ensure!(session.role == Role::Target, "the volume {}", session.role.explain());
+                session.check_complete()?;
                 let (expected, base) = (&offer.expected, session.base.as_ref().context("`create` has not finished")?);
                 let is_expected = (expected.term, expected.attempt, &expected.base) == (session.term, session.attempt, &base.id);
                 ensure!(is_expected && offer.from.is_some() == base.id.is_some(), "the target has changed since the source asked");
