@@ -315,7 +315,10 @@ def growth() -> None:
             expected = describe(MOUNT)
     with pool():
         brickraft("cluster", "secure")
-        run("fallocate", "-l", shutil.disk_usage(DISK).free - 200_000, DISK / "filler")
+        # XFS reserves more than it allocates, so one large request for nearly all space can fail.
+        while (free := shutil.disk_usage(DISK).free) > 200_000:
+            size = (DISK / "filler").stat().st_size if (DISK / "filler").exists() else 0
+            run("fallocate", "-o", size, "-l", free // 4, DISK / "filler")
         refused("of free space", *MIGRATE)
         (DISK / "filler").unlink()
         wait_for("the space", lambda: shutil.disk_usage(DISK).free > 1000 * MIB)
