@@ -11,6 +11,7 @@
 //! `EROFS`. So a mount that has not heard of a demotion yet cannot see a round in progress.
 
 mod aliases;
+mod ancestors;
 mod files;
 mod listings;
 mod reader;
@@ -83,7 +84,8 @@ impl std::fmt::Debug for Browser {
 
 impl Browser {
     pub(crate) fn new(view: Arc<View>, groups: Arc<Groups>) -> Self {
-        let tree = Tree { aliases: Aliases::new(view.journal().clone()), files: files::Files::new(), listings: listings::Listings::new() };
+        let aliases = Aliases::new(view.journal().clone());
+        let tree = Tree { view: view.clone(), aliases, files: files::Files::new(), listings: listings::Listings::new() };
         Self { view, groups, tree, mounted: None, hides_index: false }
     }
 

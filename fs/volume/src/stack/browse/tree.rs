@@ -1,20 +1,24 @@
 //! Answers read-only operations on `.snaps` and on the objects of snapshots.
 
 use super::aliases::{Aliases, Node, Origin};
+use super::ancestors;
 use super::files::Files;
 use super::listings::Listings;
 use super::reader::Reader;
+use crate::shared::view::View;
 use crate::support::timeouts::OPTIONAL;
 use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::snapshot::Cut;
 use brickraft_vocabulary::steps::{Outcome, without_set_id};
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// Hidden below `.snaps`, like the set-id bits: a privileged program that was fixed or removed must not remain a way in.
 const XATTR_CAPABILITY: &[u8] = b"security.capability";
 
 /// See the module's text.
 pub(super) struct Tree {
+    pub view: Arc<View>,
     pub aliases: Aliases,
     pub files: Files,
     pub listings: Listings,
@@ -103,6 +107,9 @@ impl Tree {
             Fop::Lookup { name, .. } if name == ".." => parent_reply(dir),
             Fop::Lookup { name, .. } => {
                 let reader = Reader { cut: reader.find_snapshot(dir, name)?.ok_or(Errno::ENOENT)?, ..reader.clone() };
+                if reader.caller.user().uid != 0 || self.view.squashes() {
+                    ancestors::check(&reader, dir)?;
+                }
                 Reply::Attr(self.show(&reader, top(reader.cut), reader.attr(dir)?)?)
             }
             Fop::ReadDir { cookie, .. } => {
