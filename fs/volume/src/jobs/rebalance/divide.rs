@@ -5,6 +5,8 @@
 //! gfid's end. Files that somebody has open, that the change log names, or that have several names or chunks stay for now; so do all
 //! while a new primary does not know yet which are open.
 //!
+//! Files that a snapshot has stay too: it would keep the original, so the copy would only take more space.
+//!
 //! A copy that nobody came to name is known by the gfid of its pointer ([`mark`]): the next mover takes it away.
 
 use super::content::{Content, Target};
@@ -23,7 +25,9 @@ use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::pointer::{far_name, parse_far_name, passing_name};
+use brickraft_vocabulary::snapshot::Cut;
 use brickraft_vocabulary::snapshot::layout::is_hidden;
+use brickraft_vocabulary::snapshot::query::{self, Answer, Query};
 use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, StripeOp};
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
@@ -52,14 +56,35 @@ fn is_unstriped(home: &impl Translator, gfid: Gfid) -> bool {
     matches!(home.call_as(&Caller::process(), &StripeOp::Get.on(gfid), &[]), Ok((Reply::Head(head), _)) if head.layout.extents.is_empty())
 }
 
-/// The files that lie in their directory's bucket, with their names.
-fn own_files(home: &impl Translator, dir: Gfid) -> impl Iterator<Item = Result<(Bytes, Attr), Errno>> {
+/// The newest snapshot that has a directory. Servers before 0.4.0 refuse the query.
+fn newest_snapshot(home: &impl Translator, dir: Gfid) -> Option<Cut> {
+    let (Answer::Snapshots(all), _) = query::ask(home, &Caller::process(), &[&Query::Snapshots(dir)]).ok()?.pop()?.ok()? else {
+        return None;
+    };
+    all.last().map(|(cut, ..)| *cut)
+}
+
+/// A file in its directory's bucket.
+struct OwnFile {
+    name: Bytes,
+    attr: Attr,
+    is_in_snapshot: bool,
+}
+
+fn own_files(home: &impl Translator, dir: Gfid) -> impl Iterator<Item = Result<OwnFile, Errno>> {
     let is_own = move |attr: &Attr| attr.kind == FileKind::File && attr.gfid.bucket() == dir.bucket();
-    let mut scan = Scan::of([dir]);
-    std::iter::from_fn(move || scan.page(home).transpose()).flat_map(move |page| match page {
-        Ok(page) => page.into_iter().filter_map(|Found { key: (_, name), attr, .. }| Some(Ok((name, attr.filter(is_own)?)))).collect(),
-        Err(e) => vec![Err(e)],
-    })
+    let (mut scan, cut) = (Scan::of([dir]), newest_snapshot(home, dir));
+    let files_of = move |page: Vec<Found>| {
+        let files = Vec::from_iter(page.into_iter().filter_map(|Found { key: (_, name), attr, .. }| Some((name, attr.filter(is_own)?))));
+        let (queries, mut answers) =
+            (Vec::from_iter(files.iter().filter_map(|(_, attr)| Some(Query::Describe(cut?, attr.gfid)))), Vec::new());
+        while answers.len() < queries.len() {
+            answers.extend(query::ask(home, &Caller::process(), &Vec::from_iter(&queries[answers.len()..]))?);
+        }
+        let in_snapshot = answers.iter().map(Result::is_ok).chain(std::iter::repeat(false));
+        Ok(files.into_iter().zip(in_snapshot).map(|((name, attr), is_in_snapshot)| Ok(OwnFile { name, attr, is_in_snapshot })).collect())
+    };
+    std::iter::from_fn(move || scan.page(home).transpose()).flat_map(move |page| page.and_then(files_of).unwrap_or_else(|e| vec![Err(e)]))
 }
 
 /// A file, and the copy that takes its place.
@@ -82,14 +107,20 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             let (span, mut dirs) = (Span { first: bucket.0, last: bucket.0 }, Vec::new());
             for page in dir_pages(group, span) {
                 for dir in page?.into_iter().filter(|dir| !is_hidden(*dir)) {
-                    dirs.push((own_files(group, dir).map(|file| Ok(file?.1.blocks * 512)).sum::<Result<u64, Errno>>()?, dir));
+                    let (mut weight, mut movable) = (0, 0);
+                    for file in own_files(group, dir) {
+                        let OwnFile { attr, is_in_snapshot, .. } = file?;
+                        weight += attr.blocks * 512;
+                        movable += if is_in_snapshot { 0 } else { attr.blocks * 512 };
+                    }
+                    dirs.push((weight, dir, movable));
                 }
             }
             dirs.sort_unstable_by(|a, b| b.cmp(a));
-            for (weight, dir) in dirs {
+            for (weight, dir, movable) in dirs {
                 if *bytes >= least && weight > 0 {
-                    *bytes -= weight.min(*bytes);
-                    spread += weight;
+                    *bytes -= movable.min(*bytes);
+                    spread += movable;
                     heavy.push(dir);
                 }
             }
@@ -134,7 +165,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let home = self.group(from)?;
         let (mut some, mut bytes, mut left, mut skipped) = (Vec::<Pair>::new(), 0, 0, BTreeSet::new());
         for file in own_files(home, dir) {
-            let (name, old) = file?;
+            let OwnFile { name, attr: old, is_in_snapshot } = file?;
             let bucket = Gfid::directory_bucket(dir, &name);
             // A file that is renamed meanwhile can be listed twice.
             if bucket == dir.bucket() || some.iter().any(|pair| pair.old.gfid == old.gfid) {
@@ -144,7 +175,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             let new = old.gfid.moved_to(bucket);
             let is_taken =
                 if_any(self.group(table.group_of(bucket))?.call_as(&Caller::process(), &Fop::GetAttr { gfid: new }, &[]))?.is_some();
-            if is_taken || old.nlink != 1 || (old.size > HEAD_BYTES_MIN && !is_unstriped(home, old.gfid)) {
+            if is_taken || is_in_snapshot || old.nlink != 1 || (old.size > HEAD_BYTES_MIN && !is_unstriped(home, old.gfid)) {
                 left += u64::from(skipped.insert(old.gfid));
                 continue;
             }
