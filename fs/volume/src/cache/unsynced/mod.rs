@@ -117,8 +117,13 @@ impl Unsynced {
         for (at, fsync) in unverified {
             // What is there after the fsync was there during it, and is durable.
             match self.verify(caller, group) {
-                Ok(()) if outcomes[at].is_ok() => self.claims().synced(fsync, |number| number <= before),
-                Ok(()) => {}
+                Ok(frozen)
+                    if frozen.iter().any(|gfid| *fsync == SYNC_GROUP || matches!(fsync, Fop::Fsync { gfid: of, .. } if of == gfid)) =>
+                {
+                    outcomes[at] = Err(Errno::EBUSY);
+                }
+                Ok(_) if outcomes[at].is_ok() => self.claims().synced(fsync, |number| number <= before),
+                Ok(_) => {}
                 Err(e) => outcomes[at] = Err(e),
             }
         }
@@ -126,20 +131,27 @@ impl Unsynced {
     }
 
     /// Reads back all that was acknowledged under an earlier verifier, and records an error for each object that lost a change.
+    /// Returns the objects that have to wait for the end of a restore.
     ///
     /// # Errors
     /// The servers did not answer. The rest is left for the next call.
-    pub(crate) fn verify(&self, caller: &Caller, group: &impl LeaseClient) -> Result<(), Errno> {
-        let verifier = group.verifier();
+    pub(crate) fn verify(&self, caller: &Caller, group: &impl LeaseClient) -> Result<Vec<Gfid>, Errno> {
+        let (verifier, mut frozen) = (group.verifier(), Vec::new());
         if !self.claims().is_stale(verifier) {
-            return Ok(());
+            return Ok(frozen);
         }
         caller.waits()?;
         let objects = self.claims().stale_objects(verifier);
         for gfid in objects {
             let _quiet = self.changing.write().unwrap_or_else(PoisonError::into_inner);
             let stale = self.claims().stale(gfid, verifier);
-            let lost = verify::lost(caller, group, gfid, &stale)?;
+            let lost = match verify::lost(caller, group, gfid, &stale) {
+                Err(Errno::EBUSY) => {
+                    frozen.push(gfid);
+                    continue;
+                }
+                lost => lost?,
+            };
             if !lost.is_empty() {
                 tracing::error!(%gfid, "unsynced changes are missing after all bricks of the group restarted; fsync will report EIO");
             }
@@ -152,7 +164,7 @@ impl Unsynced {
             self.errors.record_for_all(Errno::EIO);
         }
         claims.find_oldest();
-        Ok(())
+        Ok(frozen)
     }
 
     /// Background work, about once a second: finds losses early, and bounds the age and the number of claims.

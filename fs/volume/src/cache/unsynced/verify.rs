@@ -17,7 +17,7 @@ const NO_WAIT: u64 = 1;
 /// The objects that have lost a change, going by the claims about `gfid`: that object, and those whose names in it are wrong.
 ///
 /// # Errors
-/// The servers did not answer.
+/// The servers did not answer; `EBUSY` while a restore keeps mounts away from the object.
 pub(super) fn lost(caller: &Caller, group: &impl Translator, gfid: Gfid, claims: &[(Part, Claim)]) -> Result<Vec<Gfid>, Errno> {
     if claims.is_empty() {
         return Ok(Vec::new());
@@ -25,7 +25,7 @@ pub(super) fn lost(caller: &Caller, group: &impl Translator, gfid: Gfid, claims:
     match compare(caller, group, gfid, claims) {
         // Removed. If its creation was lost, the claim about its name shows that.
         Err(Errno::ENOENT) => Ok(Vec::new()),
-        Err(e @ (Errno::ENOTCONN | Errno::EINTR)) => Err(e),
+        Err(e @ (Errno::ENOTCONN | Errno::EINTR | Errno::EBUSY)) => Err(e),
         // Also if it has moved to another group: what was copied may have lacked the change.
         Err(_) => Ok(vec![gfid]),
         lost => lost,
