@@ -70,6 +70,9 @@ pub struct Spare {
     pub reserved_for: Option<String>,
     /// Why an attempt to use it failed.
     pub error: Option<String>,
+    /// Why its server cannot find it just now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
 }
 
 /// `HOST:/DIR`.

@@ -5,6 +5,7 @@ use super::bricks::connections::{Acceptor, Adopt};
 use super::bricks::service::BrickService;
 use super::commands::dispatch::Commands;
 use super::commands::replacer::Replacer;
+use super::commands::spare_check::SpareCheck;
 use super::commands::survey::host::HostSurveyor;
 use super::context::{Cluster, Context, DiskCalls, Disks, Network, ServerConfig, Worker};
 use super::controllers::geo::{GeoSupervisor, side::Site};
@@ -62,7 +63,7 @@ pub struct Admin {
     pub(super) ledgers: Rc<Ledgers>,
     acceptor: Acceptor,
     commands: Commands,
-    _jobs: [Guard; 9],
+    _jobs: [Guard; 10],
 }
 
 impl Parts {
@@ -105,6 +106,7 @@ impl Admin {
             task::spawn(snapshots.clone().run(cluster.services())).guard(),
             task::spawn(JobRunner(cx.clone(), BTreeMap::new()).run_watching(cluster.services(), Some(cluster.changes()))).guard(),
             task::spawn(Replacer::new(cx.clone()).run(cluster.services())).guard(),
+            task::spawn(SpareCheck(cx.clone()).run(cluster.services())).guard(),
             task::spawn(Scheduler::new(cx.clone(), snapshots.clone()).run(cluster.services())).guard(),
             task::spawn(OpenPortWarning(cx.clone(), keys.clone()).run(cluster.services())).guard(),
             task::spawn(

@@ -125,7 +125,9 @@ fn rank<'a>(rule: &Rule<'_>, mut spares: Vec<&'a Spare>, copies: &[&BrickRecord]
     let others: Vec<NodeId> = copies.iter().filter(|brick| brick.id != old.id).map(|brick| brick.node).collect();
     let missing_racks = |node| rule.missing_racks(&[&others[..], &[node]].concat());
     spares.retain(|spare| !others.contains(&spare.node) && missing_racks(spare.node) <= missing_racks(old.node));
-    spares.sort_by_cached_key(|s| (s.error.is_some(), s.reserved_for.is_none(), missing_racks(s.node), s.node != old.node));
+    spares.sort_by_cached_key(|s| {
+        (s.error.is_some() || s.fault.is_some(), s.reserved_for.is_none(), missing_racks(s.node), s.node != old.node)
+    });
     if spares.is_empty() { Err(Obstacle::NoSpare) } else { Ok(spares) }
 }
 

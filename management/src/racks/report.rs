@@ -55,7 +55,7 @@ fn facts(view: &ClusterView, survey: &Survey) -> Facts {
 
 fn spare_status(view: &ClusterView, facts: &Facts, spare: &Spare) -> SpareStatus {
     let volume = |id: &str| view.volumes.values().find(|volume| volume.id == id).map_or("a deleted volume", |volume| &volume.name);
-    let state = match (&spare.error, &spare.reserved_for) {
+    let state = match (spare.fault.as_ref().or(spare.error.as_ref()), &spare.reserved_for) {
         _ if !facts.is_available(view, spare.node) => "unavailable".into(),
         (Some(error), _) => format!("failed: {error}"),
         (None, Some(id)) => format!("reserved for {}", volume(id)),
@@ -84,6 +84,7 @@ fn notes(view: &ClusterView, survey: &Survey, facts: &Facts) -> Vec<String> {
         Err(why) => vec![format!("Automatic replacement is paused: {why}")],
     };
     let spares = pool.spares.iter().filter(|spare| facts.servers.contains(&spare.node));
+    notes.extend(spares.clone().filter_map(|spare| Some(format!("The spare {spare} is not ready: {}", spare.fault.as_ref()?))));
     notes.extend(spares.filter_map(|spare| Some(format!("The spare {spare} could not be used: {}", spare.error.as_ref()?))));
     for server in survey.servers.iter().filter(|server| pool.is_in_maintenance(server.id, survey.at)) {
         let minutes = (pool.maintenance[&server.id] - survey.at).div_ceil(60);

@@ -20,6 +20,7 @@ mod snapshot_diff;
 mod snapshot_jobs;
 mod snapshot_policy;
 mod snapshots;
+pub mod spare_check;
 mod split_brain;
 mod successor;
 pub mod survey;

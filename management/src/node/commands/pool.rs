@@ -76,7 +76,7 @@ pub async fn add_spare(cx: &Context, name: &str, force: bool) -> Result<Value> {
     let edit = |pool: &mut PoolRecord| {
         ensure!(pool.spares.len() < SPARES_MAX, "a pool has at most {SPARES_MAX} spares");
         let BrickRecord { id, node, host, path, on_root, .. } = marked[0].clone();
-        pool.spares.push(Spare { id, node, host, path, on_root, reserved_for: None, error: None });
+        pool.spares.push(Spare { id, node, host, path, on_root, ..Spare::default() });
         Ok(())
     };
     let added = change(cx, &edit).await;

@@ -155,7 +155,7 @@ async fn reserve(cx: &Context, view: &ClusterView, old: &BrickRecord, spare: &Sp
     check_server_level(cx, view, spare.node, volume.format_level()).await?;
     let found: Examined = cx.ask_node(view, spare.node, Ask::BrickExamine { path: spare.path.clone() }, PEER_ANSWER).await?;
     ensure!(found.volume == SPARE_VOLUME && found.brick == spare.id, "its directory holds another brick");
-    update(cx, view, &Spare { reserved_for: Some(volume.id.clone()), error: None, ..spare.clone() }).await
+    update(cx, view, &Spare { reserved_for: Some(volume.id.clone()), error: None, fault: None, ..spare.clone() }).await
 }
 
 async fn swap(cx: &Context, view: &ClusterView, old: &BrickRecord, spare: &Spare) -> Result<()> {

@@ -43,6 +43,8 @@ pub(super) struct Look {
     /// The last rebalance of each volume.
     pub(super) moves: Vec<(String, Rebalance)>,
     pub(super) quotas: Vec<crate::quota::NearLimit>,
+    /// Its spares, and whether each can be used.
+    pub(super) spares: Vec<(String, bool)>,
     /// Its services, the heals of its primaries, and at the leader the jobs in the records.
     pub(super) jobs: Vec<JobStatus>,
     pub(super) snapshots: Arc<SnapshotReport>,
@@ -77,6 +79,8 @@ pub(super) struct Member {
 fn look(admin: &Admin, disks: &Disks) -> Look {
     let (bricks, view, mut look) = (&admin.bricks, admin.cluster().view(), Look::default());
     look.quotas = admin.ledgers.near_limits(&admin.cx);
+    let spares = view.pool.spares.iter().filter(|spare| spare.node == admin.cx.node);
+    look.spares = spares.map(|spare| (spare.to_string(), spare.fault.is_none() && spare.error.is_none())).collect();
     look.jobs = admin.cluster().services().list(&view);
     if admin.cluster().is_leader() {
         look.jobs.extend(jobs::recorded(&view));

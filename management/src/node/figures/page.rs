@@ -45,6 +45,8 @@ pub fn page() -> String {
     heals(&mut page, &all);
     volumes(&mut page, &all);
     quotas(&mut page, &all);
+    let spares = all.iter().flat_map(|look| &look.spares).map(|(name, is_ready)| (labels(&[("spare", name)]), u64::from(*is_ready)));
+    page.gauges("brickraft_spare_ready", "Whether a spare of this server can be used (1) or has failed (0).", spares);
     super::jobs::write(&mut page, &all);
     super::snapshots::write(&mut page, &all);
     page.into_text()
