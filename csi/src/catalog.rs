@@ -67,8 +67,12 @@ impl Catalog<'_> {
         self.send_job(&JobRequest::SnapshotCancel { target: target.text.clone() }).map(drop)
     }
 
+    pub(crate) fn last_job(&self, target: &VolumeId<'_>) -> Result<Option<Job>> {
+        Ok(self.send_job(&JobRequest::SnapshotJobs { target: Some(target.text.clone()) })?.pop())
+    }
+
     pub(crate) fn unfinished_job(&self, target: &VolumeId<'_>) -> Result<Option<Job>> {
-        Ok(self.send_job(&JobRequest::SnapshotJobs { target: Some(target.text.clone()) })?.into_iter().find(|job| !job.is_finished()))
+        Ok(self.last_job(target)?.filter(|job| !job.is_finished()))
     }
 
     fn send(&self, request: &SnapshotRequest) -> Result<Vec<SnapshotRecord>> {

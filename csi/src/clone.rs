@@ -116,8 +116,14 @@ impl Cloner<'_> {
             started?;
         }
         self.finish()?;
+        let job = self.quotas.catalog().last_job(self.id)?;
+        let why = job.as_ref().and_then(|job| job.error.as_ref()).map(|error| format!(" ({error})")).unwrap_or_default();
         if !self.client.exists(self.id)? {
-            return Err(Status::aborted(format!("the copy to {} was cancelled; a retry starts it again", self.id.text)));
+            return Err(Status::aborted(format!("the copy to {} was cancelled{why}; a retry starts it again", self.id.text)));
+        }
+        // A pod would read zeros in the gaps.
+        if job.is_some_and(|job| !job.damaged.is_empty()) {
+            return Err(Status::data_loss(format!("the copy to {} is incomplete{why}; use another source", self.id.text)));
         }
         let bytes = self.quotas.provision(self.id, &(record.capacity.max(*sizes.start())..=*sizes.end()))?;
         // Until then, renames within the volume can fail, and a confined credential cannot mount it.

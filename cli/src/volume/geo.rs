@@ -20,13 +20,16 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug, clap::Args)]
 #[command(
     override_usage = "brickraft volume geo-replication NAME HOST[:PORT]::TARGET create [credential FILE] [force]\n       \
-        brickraft volume geo-replication NAME [HOST::TARGET] start | stop | pause | resume | sync [force] | verify\n       \
-        brickraft volume geo-replication NAME [HOST::TARGET] config [interval [DURATION]] | delete [force]\n       \
-        brickraft volume geo-replication NAME [HOST::TARGET] demote | promote [force] | resync\n       \
+        brickraft volume geo-replication NAME [HOST::TARGET] start | stop | pause | resume | sync [force] | verify | repair\n       \
+        brickraft volume geo-replication NAME [HOST::TARGET] config [OPTION [VALUE]] | delete [force]\n       \
+        brickraft volume geo-replication NAME [HOST::TARGET] demote | promote [force] | resync | accept\n       \
         brickraft volume geo-replication [NAME [HOST::TARGET]] status [detail]",
-    after_help = "create: TARGET must be empty. FILE is from `credential create NAME --receive TARGET` in the other cluster\n\
+    after_help = "create: TARGET must be empty, or have run `accept`. FILE is from `credential create NAME --receive TARGET` in the other cluster\n\
         sync: send all changes now, and wait; `force` first gives up the unfinished round\n\
         verify: compare all files of the last complete round on both sides\n\
+        repair: as `sync`, but compare all files, and send whatever differs\n\
+        config: interval DURATION; repair-interval DURATION or off; bandwidth-limit SIZE (a second) or off\n\
+        accept: make a volume that is not empty read-only, so that it can become a target\n\
         demote: make the source read-only, and send its last changes\n\
         promote: make the target the source; `force` does so without the old source\n\
         resync: after `promote force`, make the old source the target; a snapshot keeps its unsent changes"
@@ -51,15 +54,22 @@ fn run_on(c: &Context_, volume: &str, peer: Option<&str>, words: &[&str]) -> Res
     let (words, force) = words.strip_suffix(&["force"]).map_or((words, false), |words| (words, true));
     let (command, doing) = match *words {
         ["status"] | ["status", "detail"] => return show(c, Some(volume), peer, words.len() == 2),
-        ["config"] | ["config", "interval"] => {
-            let found = statuses(c, Some(volume), peer)?.pop();
-            let interval_s = found.with_context(|| format!("Volume {volume} has no geo-replication session"))?.interval_s;
-            c.print.show(&json!({ "interval_s": interval_s }), |_| format!("interval:{interval_s}s"));
-            return Ok(());
+        ["config"] | ["config", "interval" | "repair-interval" | "bandwidth-limit"] => {
+            return show_config(c, volume, peer, words.get(1).copied());
+        }
+        ["config", "repair-interval", "off" | "0"] => (Command::SetRepairInterval(None), "Configuring"),
+        ["config", "repair-interval", value] => {
+            (Command::SetRepairInterval(Some(value.parse().or_else(|_| seconds(value))?)), "Configuring")
+        }
+        ["config", "bandwidth-limit", "off" | "0"] => (Command::SetBandwidthLimit(None), "Configuring"),
+        ["config", "bandwidth-limit", value] => {
+            let bytes =
+                crate::size::parse(value.trim_end_matches("/s")).with_context(|| format!("{value}: not bytes a second, such as 10MB"))?;
+            (Command::SetBandwidthLimit(Some(bytes)), "Configuring")
         }
         ["config", "interval", value] => (Command::SetInterval(value.parse().or_else(|_| seconds(value))?), "Configuring"),
         ["config", "checkpoint", ..] => bail!("there are no checkpoints: `sync` returns when the target has all earlier changes"),
-        ["config", ..] => bail!("the only option is `interval DURATION`"),
+        ["config", ..] => bail!("the options are `interval DURATION`, `repair-interval DURATION` and `bandwidth-limit SIZE`"),
         ["create", ref rest @ ..] => (Command::Create { credential: credential(rest)?, force }, "Creating"),
         ["start"] => (Command::Start, "Starting"),
         ["stop"] => (Command::Stop, "Stopping"),
@@ -68,15 +78,18 @@ fn run_on(c: &Context_, volume: &str, peer: Option<&str>, words: &[&str]) -> Res
         ["delete"] | ["delete", "reset-sync-time"] => (Command::Delete { force }, "Deleting"),
         ["sync"] => (if force { Command::SyncAfresh } else { Command::Sync }, "Syncing"),
         ["verify"] => (Command::Verify, "Verifying"),
+        ["repair"] => (Command::Repair, "Repairing"),
+        ["accept"] => (Command::Accept, "Accepting"),
         ["demote"] => (Command::Demote, "Demoting"),
         ["promote"] => (Command::Promote { force }, "Promoting"),
         ["resync"] => (Command::Resync, "Resyncing"),
         _ => bail!(
-            "expected create, start, stop, pause, resume, sync, verify, config, status, demote, promote, resync or delete (see --help)"
+            "expected create, start, stop, pause, resume, sync, verify, repair, config, status, demote, promote, resync, accept or delete (see --help)"
         ),
     };
     let question = match command {
-        Command::Delete { .. } => Some("A new session will need an empty target and a full copy."),
+        Command::Delete { .. } => Some("A new session will have to read all data on both sides."),
+        Command::Accept => Some("The volume becomes read-only, and a source will replace its files. A snapshot will keep them."),
         Command::Promote { force: true } => Some("Changes that the other site has not sent will be missing here."),
         _ => None,
     };
@@ -88,6 +101,22 @@ fn run_on(c: &Context_, volume: &str, peer: Option<&str>, words: &[&str]) -> Res
     let outcome = outcome(&command, &status)?;
     let gluster = || format!("{doing} geo-replication session between {volume} & {} has been successful", peer.unwrap_or(&status.peer));
     c.print.show(&status, |_| outcome.unwrap_or_else(gluster));
+    Ok(())
+}
+
+/// Prints one option, or those that are set.
+fn show_config(c: &Context_, volume: &str, peer: Option<&str>, only: Option<&str>) -> Result<()> {
+    let found = statuses(c, Some(volume), peer)?.pop().with_context(|| format!("Volume {volume} has no geo-replication session"))?;
+    let Status { interval_s, repair_interval_s, bandwidth_limit, .. } = found;
+    let options = [
+        ("interval", Some(format!("{interval_s}s"))),
+        ("repair-interval", repair_interval_s.map(|seconds| format!("{seconds}s"))),
+        ("bandwidth-limit", bandwidth_limit.map(|bytes| bytes.to_string())),
+    ];
+    let shown = options.into_iter().filter(|(name, value)| only.map_or(value.is_some(), |only| only == *name));
+    let lines = Vec::from_iter(shown.map(|(name, value)| format!("{name}:{}", value.as_deref().unwrap_or("off"))));
+    let all = json!({ "interval_s": interval_s, "repair_interval_s": repair_interval_s, "bandwidth_limit": bandwidth_limit });
+    c.print.show(&all, |_| lines.join("\n"));
     Ok(())
 }
 
@@ -107,7 +136,8 @@ fn credential(words: &[&str]) -> Result<Option<Secret>> {
 /// Waits until the servers have carried out a command. They retry after errors, so only one that persists ends the wait.
 fn wait(c: &Context_, doing: &str, command: &Command, mut status: Status) -> Result<Status> {
     let (progress, mut was_well) = (Progress::new(doing), Instant::now());
-    let is_immediate = matches!(command, Command::Create { .. } | Command::Start | Command::Resume | Command::SetInterval(_));
+    let is_immediate = matches!(command, Command::Create { .. } | Command::Start | Command::Resume | Command::SetInterval(_))
+        || matches!(command, Command::SetRepairInterval(_) | Command::SetBandwidthLimit(_));
     while status.busy && !is_immediate {
         progress.tell(|| Reading { note: status.error.clone().unwrap_or_else(|| round(&status)), ..Reading::default() });
         std::thread::sleep(PAUSE / 5);
@@ -130,25 +160,44 @@ fn wait(c: &Context_, doing: &str, command: &Command, mut status: Status) -> Res
 /// Checks that a command which GlusterFS lacks has had its effect, and describes that.
 fn outcome(command: &Command, status: &Status) -> Result<Option<String>> {
     let (Status { volume, peer, .. }, time) = (status, data_time(status));
+    let damaged = status.damaged.iter().flat_map(|path| ["\n", path]).collect::<String>();
     Ok(Some(match (command, status.role, status.sync, &status.verified) {
-        (Command::Sync | Command::SyncAfresh, _, SyncState::Done, _) => format!("{peer} has the data of {time}"),
+        (Command::Sync | Command::SyncAfresh | Command::Repair | Command::Demote, _, SyncState::Done, _) if !damaged.is_empty() => {
+            bail!("{peer} has the data of {time}, except for parts of files that the source cannot read. Restore or remove them:{damaged}")
+        }
+        (Command::Sync | Command::SyncAfresh | Command::Repair, _, SyncState::Done, _) => format!("{peer} has the data of {time}"),
+        (Command::Accept, ..) => format!("Volume {volume} is read-only, and can become a target; now run `create` at the source"),
         (Command::Demote, _, SyncState::Done, _) => {
             format!("Volume {volume} is read-only, and {peer} has all its data; now `promote` that")
         }
         (Command::Promote { force: false }, Role::Source, ..) => format!("Volume {volume} is now the source of {peer}; nothing was lost"),
         (Command::Promote { force: true }, Role::Source, ..) => format!(
             "Volume {volume} is now the source. It has the data of {time}\nwarning: if {peer} still runs, it accepts writes until \
-             the two sites reach each other. Stop its clients, and run `resync` there"
+             the two sites reach each other. Stop its clients, and run `resync` there{}",
+            if damaged.is_empty() { String::new() } else { format!("\nwarning: parts of these files are missing:{damaged}") }
         ),
         (Command::Resync, Role::Target, ..) => match &status.unsent_snapshot {
             Some(name) => format!("Volume {volume} is now the target of {peer}. Its unsent changes are in the snapshot {name}"),
             None => format!("Volume {volume} is now the target of {peer}. It had no unsent changes"),
         },
         (Command::Verify, .., Some(verdict)) => {
-            ensure!(verdict.differences.is_empty(), "{peer} differs from the source:\n{}", verdict.differences.join("\n"));
+            ensure!(
+                verdict.differences.is_empty(),
+                "{peer} differs from the source; `repair` sends what differs:\n{}",
+                verdict.differences.join("\n")
+            );
             format!("{peer} equals the source as of {}: {} objects compared", utc(verdict.data_time.cast_signed()), verdict.objects)
         }
-        (Command::Sync | Command::SyncAfresh | Command::Demote | Command::Promote { .. } | Command::Resync | Command::Verify, ..) => {
+        (
+            Command::Sync
+            | Command::SyncAfresh
+            | Command::Repair
+            | Command::Demote
+            | Command::Promote { .. }
+            | Command::Resync
+            | Command::Verify,
+            ..,
+        ) => {
             bail!("it was interrupted; the status of volume {volume} is now {}", status.state)
         }
         _ => return Ok(None),

@@ -97,6 +97,8 @@ pub trait Core: ProjectControl {
         FormatLevel::V3
     }
     fn set_format_level(&mut self, _level: FormatLevel) {}
+    /// See [`ReplicaCore::set_read_only`].
+    fn set_read_only(&mut self, _is_read_only: bool) {}
     fn set_quorum(&mut self, _bricks: usize) {}
     fn has_quorum(&self) -> bool {
         true
@@ -225,6 +227,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
 
     fn set_format_level(&mut self, level: FormatLevel) {
         Self::set_format_level(self, level);
+    }
+    fn set_read_only(&mut self, is_read_only: bool) {
+        Self::set_read_only(self, is_read_only);
     }
     fn set_quorum(&mut self, bricks: usize) {
         Self::set_quorum(self, bricks);

@@ -2,7 +2,7 @@
 
 mod session;
 
-pub use session::{Forecast, Peer, Point, Position, Role, Round, Schedule, Session, SyncState, Verdict};
+pub use session::{Damage, Forecast, Peer, Point, Position, Role, Round, Schedule, Session, SyncState, Verdict};
 
 use crate::internal::request::send;
 use crate::protocol::{ANSWER_TIMEOUT, AskError, Secret};
@@ -69,9 +69,16 @@ pub enum Command {
     Pause,
     Resume,
     SetInterval(u64),
+    SetRepairInterval(Option<u64>),
+    /// Bytes per second.
+    SetBandwidthLimit(Option<u64>),
     Sync,
     /// `Sync`, after giving up the unfinished round.
     SyncAfresh,
+    /// `SyncAfresh`, with a round that compares the volumes.
+    Repair,
+    /// Makes a volume without a session read-only, so that a source may attach it although it is not empty.
+    Accept,
     Verify,
     Demote,
     Promote {
@@ -87,7 +94,7 @@ pub enum Command {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Call {
-    /// Makes an empty volume the target of the caller's volume `name`. `port` and `credential` are for the reverse direction.
+    /// Makes an empty volume, or a target without a session, the target of the caller's volume `name`. `port` and `credential` are for the reverse direction.
     Attach { name: String, port: u16, credential: Option<Secret>, limits: Vec<Limits> },
     /// Exchanges positions.
     Hello(Position),
@@ -116,6 +123,9 @@ pub struct Offer {
     pub projects: Vec<Project>,
     /// The options of quotas.
     pub options: BTreeMap<String, String>,
+    /// The target is to compare its live tree with `snapshot`. Without `from`, it may have data that the source has lost.
+    #[serde(default)]
+    pub compares: bool,
 }
 
 /// The state of an attempt that has not failed.
@@ -164,14 +174,25 @@ pub struct Status {
     /// Where `resync` has kept the changes that were never sent.
     pub unsent_snapshot: Option<String>,
     pub verified: Option<Verdict>,
+    /// The files that the target has only in part.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repair_interval_s: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bandwidth_limit: Option<u64>,
 }
 
 impl Status {
     #[must_use]
     pub fn of(volume: &str, session: &Session, now_s: u64) -> Self {
         let (base, round) = (session.common(), session.round.as_ref());
+        let busy =
+            session.sync.is_pending() || session.verifies || matches!(session.role, Role::Resyncing | Role::Promoting | Role::Deleting);
+        // A command that waits would take the damage for an error of its own.
+        let error = session.error.clone().or(session.damage.describe().filter(|_| !busy));
         let state = match (session.role, session.schedule) {
-            _ if session.error.is_some() => "Faulty".into(),
+            _ if error.is_some() => "Faulty".into(),
             (Role::Source, Schedule::Started) if base.is_none() => "Initializing...".into(),
             (Role::Source, Schedule::Started) => "Active".into(),
             (Role::Source, schedule) => format!("{schedule:?}"),
@@ -184,9 +205,7 @@ impl Status {
             role: session.role,
             state,
             term: session.term,
-            busy: session.sync.is_pending()
-                || session.verifies
-                || matches!(session.role, Role::Resyncing | Role::Promoting | Role::Deleting),
+            busy,
             sync: session.sync,
             interval_s: session.interval_s,
             rounds: session.rounds,
@@ -198,9 +217,12 @@ impl Status {
             round_bytes: round.map_or(0, |round| round.bytes),
             last_round_bytes: session.last_round_bytes,
             total_bytes: session.total_bytes,
-            error: session.error.clone(),
+            error,
             unsent_snapshot: session.unsent.clone(),
             verified: session.verified.clone(),
+            damaged: session.damage.paths.clone(),
+            repair_interval_s: session.repair_interval_s,
+            bandwidth_limit: session.bandwidth_limit,
         }
     }
 

@@ -21,7 +21,7 @@ pub enum JobKind {
     Clone,
 }
 
-/// A job never fails: it is retried until it is done or cancelled.
+/// A job is retried until it is done or cancelled. It cancels itself if its error is permanent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -72,6 +72,12 @@ pub struct Job {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_error_permanent: bool,
+    /// Why it has cancelled itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The first files of which a finished job could not copy everything, because the snapshot is damaged. Then `error` names them too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<String>,
     /// When it was requested, in seconds since 1970.
     pub started: u64,
     /// When it ended.
@@ -100,6 +106,8 @@ impl Job {
             progress: Progress::default(),
             error: None,
             is_error_permanent: false,
+            reason: None,
+            damaged: Vec::new(),
             started,
             finished: None,
             restored: None,

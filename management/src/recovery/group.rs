@@ -53,12 +53,16 @@ impl<'a> Group<'a> {
 
     /// `None`: there is no copy, or the copies have diverged and none was chosen.
     pub fn decide(&self) -> Option<Decision<'a>> {
-        let covers_all = |c: &&Candidate<'_>| self.candidates.iter().all(|other| c.disk.history.covers(&other.disk.history));
+        // A brick whose first heal has not ended lacks old files, however many new changes it has.
+        let is_partial = |disk: &Examined| disk.held == 0 && disk.history.is_healing() && !self.is_complete(disk);
+        let has_whole = self.candidates.iter().any(|c| !is_partial(c.disk));
+        let eligible = || self.candidates.iter().filter(|c| !has_whole || !is_partial(c.disk));
+        let covers_all = |c: &&Candidate<'_>| eligible().all(|other| c.disk.history.covers(&other.disk.history));
         let rank = |c: &&Candidate<'_>| {
             let (disk, seq) = (c.disk, c.disk.history.last().map(|last| last.seq));
             (self.is_complete(disk), seq, !disk.history.is_healing(), disk.epoch, std::cmp::Reverse(disk.brick))
         };
-        let source = *self.candidates.iter().find(|c| c.chosen).or_else(|| self.candidates.iter().filter(covers_all).max_by_key(rank))?;
+        let source = *self.candidates.iter().find(|c| c.chosen).or_else(|| eligible().filter(covers_all).max_by_key(rank))?;
         let members = self.members_with(source.disk);
         let of_members = self.candidates.iter().filter(|c| members.contains(&c.disk.brick));
         let overwritten: Vec<_> = of_members.filter(|c| !source.disk.history.covers(&c.disk.history)).copied().collect();

@@ -42,6 +42,8 @@ pub(crate) struct Recovery {
     pub servers: Vec<NodeRecord>,
     /// Bricks that must give up changes.
     pub overwritten: Vec<BrickId>,
+    /// The store's session of geo-replication is from before the volume changed its role.
+    pub ends_session: bool,
 }
 
 /// The bricks of one volume, and what the store has of it.
@@ -78,6 +80,7 @@ pub(crate) fn plan(name: &str, view: &ClusterView, found: &[Found]) -> Result<Re
         configs: BTreeMap::new(),
         servers: Vec::new(),
         overwritten: Vec::new(),
+        ends_session: view.geo.contains_key(&base.id) && stored.is_some_and(|old| old.geo_state().is_some() != base.geo_state().is_some()),
     };
     let mut gates = BTreeMap::new();
     for number in base.group_numbers() {
@@ -86,7 +89,14 @@ pub(crate) fn plan(name: &str, view: &ClusterView, found: &[Found]) -> Result<Re
     if outdated || !recovery.configs.is_empty() {
         evidence.plan_placement(&gates, &mut recovery);
     }
-    let Recovery { report, volume, bricks, configs, .. } = &mut recovery;
+    let Recovery { report, volume, bricks, configs, ends_session, .. } = &mut recovery;
+    if *ends_session {
+        let state = if volume.geo_state().is_some() { "read-only" } else { "writable" };
+        report.notes.push(format!(
+            "its role in geo-replication has changed since the store's records were saved. It stays {state}, and its session ends; \
+             docs/geo-replication.md says how to connect the sites again"
+        ));
+    }
     volume.replica = volume.groups.iter().map(Vec::len).max().unwrap_or(1);
     let is_right = |brick: &BrickRecord| view.bricks.get(&brick.id) == Some(brick);
     report.changes = stored != Some(volume) || !configs.is_empty() || !bricks.iter().all(is_right);

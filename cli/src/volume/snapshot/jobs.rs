@@ -100,10 +100,23 @@ fn send(c: &Context_, request: &JobRequest, waits: bool) -> Result<Vec<Job>> {
     ask(request)?.into_iter().map(follow).collect()
 }
 
+/// Fails if the job has skipped damaged data.
+fn check_complete(job: &Job) -> Result<()> {
+    let undo = job.safety.iter().map(|safety| format!("\nThe state before it is in the snapshot {safety}"));
+    ensure!(job.damaged.is_empty(), "{job} has ended, but {}{}", job.error.as_deref().unwrap_or_default(), String::from_iter(undo));
+    Ok(())
+}
+
 /// Starts a job, and prints `success` if it is done.
 fn start(c: &Context_, request: &JobRequest, waits: bool, success: impl FnOnce(&Job) -> String) -> Result<()> {
     let job = send(c, request, waits)?.pop().context("the server's answer is empty")?;
-    ensure!(job.state != JobState::Cancelled, "{}", job.error.as_deref().unwrap_or("it was cancelled"));
+    let undone = match (&job.reason, job.creates_volume()) {
+        (None, _) => String::new(),
+        (Some(_), false) => "; its changes were undone".into(),
+        (Some(_), true) => format!("; delete the incomplete volume: brickraft volume delete {}", job.target),
+    };
+    ensure!(job.state != JobState::Cancelled, "{}{undone}", job.error.as_deref().unwrap_or("it was cancelled"));
+    check_complete(&job)?;
     c.print.show(&job, |job| match job.state {
         JobState::Done => success(job),
         _ => format!("Started {job}. To follow it: brickraft volume snapshot jobs {} --wait", job.target),
@@ -170,11 +183,12 @@ impl Jobs {
             let [kind, state] = [json!(job.kind), json!(job.state)].map(|word| word.as_str().unwrap_or_default().to_owned());
             vec![job.target.clone(), kind, job.snapshot.clone(), state, job.safety.clone().unwrap_or("-".into()), progress_text(job)]
         };
-        c.print.show(&send(c, &JobRequest::SnapshotJobs { target: self.target.clone() }, self.wait.wait)?, |jobs| match &jobs[..] {
+        let jobs = send(c, &JobRequest::SnapshotJobs { target: self.target.clone() }, self.wait.wait)?;
+        c.print.show(&jobs, |jobs| match &jobs[..] {
             [] => "No restores or clones".into(),
             _ => table(&["Target", "Job", "Snapshot", "State", "Undo with", "Progress"], &Vec::from_iter(jobs.iter().map(row))),
         });
-        Ok(())
+        jobs.iter().filter(|_| self.wait.wait && self.target.is_some()).try_for_each(check_complete)
     }
 }
 
@@ -189,6 +203,7 @@ impl Cancel {
         let job = send(c, &JobRequest::SnapshotCancel { target: self.target.clone() }, true)?.pop();
         let job = job.with_context(|| format!("{} has no restore or clone (brickraft volume snapshot jobs)", self.target))?;
         ensure!(job.state == JobState::Cancelled, "{job} is already complete");
+        check_complete(&job)?;
         let next =
             job.creates_volume().then(|| format!("\nThe volume is incomplete. To delete it: brickraft volume delete {}", job.target));
         let next = next.or(job.error.as_ref().map(|why| format!("; {why}")));

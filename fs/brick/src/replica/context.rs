@@ -65,6 +65,8 @@ pub struct Context<S: ?Sized> {
     pub in_sync_at_start: Vec<BrickId>,
     pub lease: Time,
     pub format_level: FormatLevel,
+    /// Mounts may not change the volume.
+    pub is_read_only: bool,
     /// What the file systems of all members can hold.
     pub limits: Limits,
     /// `None`: the volume has neither projects nor quotas.
@@ -115,6 +117,7 @@ impl<S: Disk> Context<S> {
             lease: Time(0),
             // A core that is never told a level writes only what 0.3.0 reads.
             format_level: FormatLevel::V3,
+            is_read_only: false,
             limits: Limits::NONE,
             projects: None,
             peers: BTreeMap::new(),

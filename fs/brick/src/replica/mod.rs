@@ -283,6 +283,11 @@ impl<S: Disk> ReplicaCore<S> {
         self.cx.has_quorum()
     }
 
+    /// Notes whether mounts may change the volume. If not, they cannot finish their intents, which then count as abandoned.
+    pub const fn set_read_only(&mut self, is_read_only: bool) {
+        self.cx.is_read_only = is_read_only;
+    }
+
     /// Takes the level from the volume's record.
     pub fn set_format_level(&mut self, level: FormatLevel) {
         self.cx.format_level = level;

@@ -10,6 +10,7 @@ use brickraft_driver::mutation::SnapshotMutation;
 use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::internal::envelope::Position;
+use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::snapshot::{Cut, Marker, MarkerState};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::LEASE;
@@ -56,6 +57,9 @@ pub struct SnapshotReport {
     pub untrimmed: Vec<Cut>,
     /// The markers that were asked for.
     pub markers: Vec<(Cut, Marker)>,
+    /// See [`brickraft_brick::replica::SnapshotView::unknown_labels`].
+    #[serde(default)]
+    pub unknown_labels: Vec<ProjectId>,
 }
 
 impl SnapshotReport {
@@ -96,6 +100,9 @@ impl BrickServer {
     async fn control(self: &Rc<Self>, epoch: u64, call: SnapshotCall) -> Outcome<SnapshotReport> {
         let job = self.job_in(epoch);
         let mut report = SnapshotReport { primary: job.as_ref().map_or((0, 0), |job| job.tenure.primary), ..SnapshotReport::default() };
+        if let (SnapshotCall::List(_), Ok(job)) = (&call, &job) {
+            report.unknown_labels = job.view(|view| Ok(view.unknown_labels()))?;
+        }
         match (call, job) {
             (SnapshotCall::Release { barrier }, _) => self.release_barrier(barrier),
             (_, Err(e)) => return Err(e.into()),

@@ -11,6 +11,7 @@ use super::Command;
 use crate::protocol::Secret;
 use anyhow::{Result, bail, ensure};
 use brickraft_vocabulary::snapshot::Cut;
+use brickraft_volume::apply::Gap;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -19,9 +20,14 @@ const INTERVAL_S_MAX: u64 = 7 * 24 * 3600;
 /// Addresses of the other side that are kept, and the bytes of each.
 const SERVERS_MAX: usize = 8;
 const ADDRESS_BYTES_MAX: usize = 261;
+/// Damaged files that the other side can report, and the characters of each path.
+const DAMAGED_MAX: usize = 100;
+const PATH_CHARS_MAX: usize = 1024;
+/// Bytes per second. With less, one read would take longer than the connections wait.
+const BANDWIDTH_MIN: u64 = 128 << 10;
 /// See [`Session::is_incomplete`].
-const INCOMPLETE: &str = "the target has lost files with a replica group, and filling it again is not supported yet; \
-                          `delete` the session on both sides, and `create` one with an empty target";
+const INCOMPLETE: &str = "the target has lost files, or is not known to be a copy; the next round of a source that runs 0.5.0 or later \
+                          compares the volumes, and sends what is missing";
 
 /// Mounts can write only to a source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -125,6 +131,32 @@ pub struct Round {
     pub cursor: Option<serde_json::Value>,
     /// At the target: only its snapshot is missing.
     pub is_applied: bool,
+    /// It compares the volumes, instead of sending the changes since the base.
+    #[serde(default)]
+    pub compares: bool,
+    /// At the target: what it replaces was put into a snapshot.
+    #[serde(default)]
+    pub has_kept_target: bool,
+    /// At the target, once it is applied.
+    #[serde(default)]
+    pub damage: Damage,
+}
+
+/// What the target lacks because the source could not read it. Each round tries again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Damage {
+    pub paths: Vec<String>,
+    /// Only at the target.
+    pub gaps: Vec<Gap>,
+}
+
+impl Damage {
+    #[must_use]
+    pub fn describe(&self) -> Option<String> {
+        let advice = "restore or remove them at the source";
+        (!self.paths.is_empty())
+            .then(|| format!("parts of these files could not be read, and were skipped: {}; {advice}", self.paths.join(", ")))
+    }
 }
 
 impl Round {
@@ -156,6 +188,14 @@ pub struct Position {
     pub base: Option<String>,
     pub attempt: u64,
     pub servers: Vec<String>,
+    /// 0.4.0 would take a comparing round for an ordinary one.
+    #[serde(default)]
+    pub can_compare: bool,
+    #[serde(default)]
+    pub is_incomplete: bool,
+    /// The paths of its [`Damage`].
+    #[serde(default)]
+    pub damaged: Vec<String>,
 }
 
 /// One side of a session.
@@ -189,9 +229,23 @@ pub struct Session {
     /// That error stays until an operator or a repair removes its cause.
     #[serde(default)]
     pub is_error_permanent: bool,
-    /// At the target: it has lost files of its base, which no later round would send.
+    /// The volume may lack files of its base, so only a comparing round can make the two sides equal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
+    /// At the source: the next round compares, although neither side has noticed a loss.
+    #[serde(default)]
+    pub wants_comparison: bool,
+    /// Between two comparing rounds; `None`: they are not scheduled.
+    #[serde(default)]
+    pub repair_interval_s: Option<u64>,
+    /// The time of the last one's snapshot.
+    #[serde(default)]
+    pub repaired: u64,
+    /// Bytes per second.
+    #[serde(default)]
+    pub bandwidth_limit: Option<u64>,
+    #[serde(default)]
+    pub damage: Damage,
 }
 
 impl Session {
@@ -224,6 +278,10 @@ impl Session {
     /// Makes the round's snapshot the base.
     pub fn finish_round(&mut self) {
         let Some(round) = self.round.take() else { return };
+        if round.compares {
+            (self.is_incomplete, self.wants_comparison, self.repaired) = (false, false, round.snapshot.time);
+        }
+        self.damage = round.damage;
         self.previous = self.base.replace(round.snapshot).filter(|_| self.role == Role::Target).map(|old| old.name);
         (self.rounds, self.last_round_bytes, self.error) = (self.rounds + 1, round.bytes, None);
         if self.sync == SyncState::Sending {
@@ -241,11 +299,32 @@ impl Session {
         }
     }
 
-    /// The volume has lost a replica group with its files.
+    /// The volume has lost files or changes.
     pub fn note_loss(&mut self) {
-        if matches!(self.role, Role::Target | Role::Resyncing | Role::Superseded) {
-            (self.is_incomplete, self.error, self.is_error_permanent) = (true, Some(INCOMPLETE.into()), true);
+        self.abandon_round();
+        (self.is_incomplete, self.attempt) = (true, self.attempt + 1);
+        if self.role == Role::Target {
+            (self.error, self.is_error_permanent) = (Some(INCOMPLETE.into()), true);
         }
+    }
+
+    /// The other side may still finish it, but it no longer counts as a comparison.
+    pub fn abandon_round(&mut self) {
+        self.round.iter_mut().for_each(|round| (round.is_abandoned, round.compares) = (true, false));
+    }
+
+    /// The target cannot compare. A command that waits for that must not take the next round for it.
+    pub fn give_up_comparison(&mut self, time: u64) {
+        if std::mem::take(&mut self.wants_comparison) {
+            self.interrupt();
+        }
+        self.repaired = time;
+    }
+
+    /// Whether the source's next round is to compare the volumes, even if their bases agree.
+    #[must_use]
+    pub fn is_comparison_due(&self, snapshot_time: u64) -> bool {
+        self.wants_comparison || self.repair_interval_s.is_some_and(|interval| snapshot_time.abs_diff(self.repaired) >= interval)
     }
 
     /// Refuses what would take the target for a whole copy.
@@ -279,6 +358,10 @@ impl Session {
         if matches!(self.role, Role::Source | Role::Demoted) {
             if theirs.base.is_some() && self.round.as_ref().is_some_and(|round| round.snapshot.id == theirs.base) {
                 self.finish_round();
+            }
+            if theirs.role == Role::Target {
+                let printable = |path: &String| path.chars().take(PATH_CHARS_MAX).map(|c| if c.is_control() { '?' } else { c }).collect();
+                self.damage = Damage { paths: theirs.damaged.iter().take(DAMAGED_MAX).map(printable).collect(), gaps: Vec::new() };
             }
             if theirs.term > self.term {
                 self.interrupt();
@@ -320,9 +403,17 @@ impl Session {
                 self.interval_s = *seconds;
             }
             (Command::Sync, Source | Demoted) => self.sync = SyncState::Waiting,
-            (Command::SyncAfresh, Source | Demoted) => {
-                self.round.iter_mut().for_each(|round| round.is_abandoned = true);
-                self.sync = SyncState::Waiting;
+            (Command::SyncAfresh | Command::Repair, Source | Demoted) => {
+                self.abandon_round();
+                (self.sync, self.wants_comparison) = (SyncState::Waiting, self.wants_comparison || *command == Command::Repair);
+            }
+            (Command::SetRepairInterval(seconds), Source | Demoted) => {
+                // The first interval begins now.
+                (self.repair_interval_s, self.repaired) = (*seconds, self.base.as_ref().map_or(0, |base| base.time));
+            }
+            (Command::SetBandwidthLimit(limit), Source | Demoted) => {
+                ensure!(limit.is_none_or(|limit| limit >= BANDWIDTH_MIN), "the limit must be at least {} KB a second", BANDWIDTH_MIN >> 10);
+                self.bandwidth_limit = *limit;
             }
             (Command::Verify, Source | Demoted) | (Command::Promote { .. }, Target) | (Command::Resync, Superseded)
                 if self.common().is_none() =>
@@ -337,8 +428,12 @@ impl Session {
                 self.interrupt();
             }
             (Command::Promote { force: false }, Target) if self.is_incomplete => bail!(INCOMPLETE),
+            (Command::Promote { force: false }, Target) if !self.damage.paths.is_empty() => {
+                bail!("{}, or use `promote force`", self.damage.describe().unwrap_or_default())
+            }
             (Command::Promote { .. }, Target) | (Command::Promote { force: true }, Superseded) => {
-                self.is_incomplete = false;
+                // The old source differs in the gaps, which no record of changes shows.
+                self.is_incomplete |= !std::mem::take(&mut self.damage.gaps).is_empty();
                 self.role = if self.role == Target { Promoting } else { Source };
                 (self.term, self.attempt, self.schedule) = (self.term.saturating_add(1), self.attempt + 1, Schedule::Started);
             }
@@ -409,6 +504,18 @@ mod tests {
             assert_eq!((source.role, source.base_id(), source.sync), (Role::Superseded, target.base_id(), SyncState::Interrupted));
             source.obey(&Command::Promote { force: false }).expect_err("there would be two sources");
         }
+    }
+
+    #[test]
+    fn only_a_comparing_round_that_began_after_a_loss_ends_it() {
+        let comparing = || Some(Round { compares: true, ..Round::new(Some("b".into()), 0) });
+        let mut session = Session { round: comparing(), ..side(Role::Target, "a") };
+        session.note_loss();
+        session.finish_round();
+        session.obey(&Command::Promote { force: false }).expect_err("that round began earlier");
+        session.round = comparing();
+        session.finish_round();
+        session.obey(&Command::Promote { force: false }).expect("it is a whole copy");
     }
 
     #[test]

@@ -223,6 +223,7 @@ impl Runner {
         if let Some(volume) = view.volumes.get(&record.volume) {
             self.server.set_session_timeout(volume.options().session_timeout());
             self.server.with_core(|core, _, _| core.set_quorum(volume.quorum()));
+            self.server.with_core(|core, _, _| core.set_read_only(volume.options().is_read_only()));
             self.server.with_core(|core, _, _| core.set_format_level(volume.format_level()));
             self.server.with_core(|core, _, _| core.set_region_expiry(volume.options().expiry_time()));
             self.server.with_core(|core, _, _| core.files().set_xfs_batch_fsync(volume.options().xfs_batch_fsync()));

@@ -1,6 +1,8 @@
 //! `volume recover`: finds and examines a volume's bricks, and commits what [`crate::recovery`] makes of them.
 
 use super::placement::REPLICA_MAX;
+use super::replace::replaced_bricks;
+use crate::geo::geo_key;
 use crate::names::{check_name, split_brick};
 use crate::node::context::{Change, Context, Expect, PEER_ANSWER, find_node, unchanged};
 use crate::protocol::Ask;
@@ -100,7 +102,23 @@ async fn discover(cx: &Context, view: &ClusterView, name: &str, bricks: &[String
         }
         found.push(next);
     }
+    for brick in fallbacks(cx, view, name, &found).await? {
+        let mut next = expected_at(cx, view, &brick, view.nodes.get(&brick.node)).await;
+        if let Some(node) = next.node.filter(|_| !found.iter().any(|known| same_place(known, &next))) {
+            next.disk = examine(cx, view, node, &next.path, &mut reachable).await;
+            found.extend(next.disk.as_ref().is_ok_and(|disk| disk.brick == brick.id).then_some(next));
+        }
+    }
     Ok(found)
+}
+
+/// The replaced bricks of the groups of which no copy in sync was found.
+async fn fallbacks(cx: &Context, view: &ClusterView, name: &str, found: &[Found]) -> Result<Vec<BrickRecord>> {
+    let Some(volume) = view.volumes.get(name) else { return Ok(Vec::new()) };
+    let is_found = |id: &BrickId| found.iter().any(|found| found.disk.as_ref().is_ok_and(|disk| disk.brick == *id && disk.has_data()));
+    let is_needed = |brick: &BrickRecord| view.group(name, brick.group).is_some_and(|config| !config.in_sync.iter().any(is_found));
+    let replaced = cx.cluster.records_below::<BrickRecord>(&replaced_bricks(&volume.id), 0).await?;
+    Ok(replaced.into_iter().map(|(_, brick)| brick).filter(is_needed).collect())
 }
 
 /// Where a recorded brick should be: on its server, or on the one that has that server's address or name now.
@@ -153,6 +171,14 @@ async fn commit_recovery(cx: &Context, view: &ClusterView, recovery: &Recovery) 
     let stored_groups = view.volumes.get(name).into_iter().flat_map(VolumeRecord::group_numbers);
     let removed = stored_groups.filter(|group| volume.groups.get(*group).is_none_or(Vec::is_empty));
     changes.extend(removed.map(|group| Change::Delete(group_key(name, group))));
+    if let Some(mut session) = view.geo.get(&volume.id).cloned() {
+        if recovery.ends_session {
+            changes.push(Change::Delete(geo_key(&volume.id)));
+        } else if !recovery.report.losses.is_empty() {
+            session.note_loss();
+            changes.push(Change::Put(geo_key(&volume.id), serde_json::to_vec(&session)?));
+        }
+    }
     let keys = changes.iter().map(|(Change::Put(key, _) | Change::Delete(key))| key);
     let expect: Vec<Expect> = keys.map(|key| unchanged(view, key)).collect();
     cx.cluster.commit(&expect, changes).await

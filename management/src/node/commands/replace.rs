@@ -27,6 +27,11 @@ const STEP_DOWN: Duration = Duration::from_secs(15);
 const LEAVES: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// The last records of a volume's replaced bricks are below this key. Until a replacement is healed, they may have the only other copy.
+pub fn replaced_bricks(volume_id: &str) -> String {
+    format!("replaced-brick/{volume_id}")
+}
+
 /// What becomes of a volume's bricks.
 pub struct Regroup<'a> {
     pub volume: &'a str,
@@ -145,6 +150,8 @@ fn transaction(view: &ClusterView, volume: &VolumeRecord, wanted: &Regroup<'_>, 
     changes.extend(steps.iter().map(|step| Change::put(group_key(step), &step.next)));
     changes.extend(wanted.gone.iter().filter(|b| !stays(b)).map(|b| Change::Delete(brick_key(*b))));
     changes.extend(wanted.come.iter().map(|b| Change::put(brick_key(b.id), b)));
+    let replaced = wanted.gone.iter().filter(|b| !stays(b) && !wanted.come.is_empty()).filter_map(|b| view.bricks.get(b));
+    changes.extend(replaced.map(|b| Change::put(format!("{}/{:016x}", replaced_bricks(&volume.id), b.id), b)));
     (expect, changes)
 }
 

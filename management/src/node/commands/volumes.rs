@@ -189,6 +189,11 @@ pub async fn volume_delete(cx: &Context, name: &str) -> Result<Value> {
         if cx.cluster.commit(&[unchanged(&view, &volume_key(name))], changes).await? {
             release_bricks(cx, &view, &volume.id, &bricks).await;
             super::writers::remove_all(cx, &volume.id).await.unwrap_or_else(|e| tracing::warn!("the records of its writers stay: {e:#}"));
+            for top in
+                [crate::node::controllers::projects::former_quotas::directory(&volume.id), super::replace::replaced_bricks(&volume.id)]
+            {
+                cx.cluster.delete_below(&top).await.unwrap_or_else(|e| tracing::warn!("the records below {top} stay: {e:#}"));
+            }
             return Ok(json!({}));
         }
     }

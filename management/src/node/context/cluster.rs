@@ -119,6 +119,25 @@ impl Cluster {
         Ok(self.member.range(Keyspace::System, request, false).await.map_err(explain)?.0.kvs)
     }
 
+    /// The first `limit` records whose keys are below `top`, with those keys; all for 0. Those that cannot be read are left out.
+    pub(crate) async fn records_below<T: serde::de::DeserializeOwned>(&self, top: &str, limit: u64) -> Result<Vec<(String, T)>> {
+        // `0` follows `/`.
+        let [key, range_end] = ['/', '0'].map(|last| format!("{top}{last}").into());
+        let found = self.range(&RangeRequest { key, range_end, limit, ..RangeRequest::default() }).await?;
+        Ok(found
+            .iter()
+            .filter_map(|kv| Some((String::from_utf8_lossy(&kv.key).into_owned(), serde_json::from_slice(&kv.value).ok()?)))
+            .collect())
+    }
+
+    /// Deletes all records whose keys are below `top`.
+    pub(crate) async fn delete_below(&self, top: &str) -> Result<()> {
+        for batch in self.records_below::<serde::de::IgnoredAny>(top, 0).await?.chunks(super::BATCH_MAX) {
+            self.commit(&[], batch.iter().map(|(key, _)| Change::Delete(key.clone())).collect()).await?;
+        }
+        Ok(())
+    }
+
     /// Changes records if all expectations hold; false when one did not.
     ///
     /// # Errors

@@ -41,6 +41,7 @@ impl Redact for HealReport {
 impl Redact for Status {
     fn redact(&mut self) {
         redact_damage(self.error.as_mut_slice());
+        redact_damage(&mut self.damaged);
         self.verified.iter_mut().for_each(|verdict| redact_damage(&mut verdict.differences));
     }
 }

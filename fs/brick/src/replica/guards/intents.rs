@@ -25,7 +25,8 @@ impl Guard for Intents {
         let (Some(table), now) = (&mut self.0, cx.now.since(Time(0))) else { return };
         match event {
             Event::Applied { request: r, .. } => table.note(&r.fop, (cx.gate().mover != r.session).then_some(r.session), now),
-            Event::SessionAlive(session) => table.heard(session, now),
+            // A mount that may not write cannot finish its intents, so it counts as silent.
+            Event::SessionAlive(session) if !cx.is_read_only => table.heard(session, now),
             Event::Healed => self.0 = None,
             _ => {}
         }

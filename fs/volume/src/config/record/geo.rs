@@ -27,6 +27,8 @@ impl VolumeRecord {
 
     #[doc(hidden)]
     pub fn set_geo_state(&mut self, state: Option<GeoState>) {
+        // Bricks keep this version, and refuse to serve under older records. Those of a target would undo what users have written since.
+        self.buckets.version += u64::from(self.geo_state().is_some() != state.is_some());
         match state {
             None => self.options.remove(GEO_KEY),
             Some(GeoState::ReadOnly) => self.options.insert(GEO_KEY.into(), "read-only".into()),

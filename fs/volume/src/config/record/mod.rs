@@ -81,7 +81,7 @@ impl VolumeRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Written", into = "Written")]
 pub struct BucketTable {
-    /// Grows with each change.
+    /// Grows with each change, and when geo-replication makes the volume read-only or writable.
     pub version: u64,
     /// Ranges of buckets, ascending and without gaps, each with its group.
     pub ranges: Vec<BucketRange>,

@@ -110,14 +110,16 @@ pub(super) fn attach(run: &mut Run<'_>, names: Names, kept: &BTreeSet<Gfid>) -> 
         let new = (!kept.contains(&object.0)).then(|| objects.next().flatten().ok_or_else(|| ApplyError::Failed(what(), Errno::ENOENT)));
         match new.transpose() {
             // An undo has no alternative, so a chunk or an object that was already lost stays lost.
-            Err(e) if run.plan.is_from_live() => tracing::warn!("skipping what the snapshot has lost: {e}"),
+            Err(e) if run.plan.is_undo() => tracing::warn!("skipping what the snapshot has lost: {e}"),
             new => links.push(Link::new(run.target, run.plan, name, object, new?)),
         }
     }
     for (kind, fill) in link_all(run.target, &links, run.plan.is_from_live())? {
         match kind {
             FileKind::Dir => run.cursor.dirs.push(Listing::new(fill.gfid, true)),
-            FileKind::File if run.plan.is_in_place => run.cursor.fills.push(Fill { base: Base::Known, ..fill }),
+            FileKind::File if run.plan.is_in_place && !run.source.copies.contains(&fill.gfid) => {
+                run.cursor.fills.push(Fill { base: Base::Known, ..fill })
+            }
             _ => run.cursor.fills.push(fill),
         }
     }

@@ -5,6 +5,17 @@ use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::snapshot::query;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// Files whose gaps a cursor lists.
+const GAPS_MAX: usize = 100;
+
+/// Spans the parts of a file or chunk that the source could not read. There the target has kept what it had.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    pub(super) gfid: Gfid,
+    pub(super) bytes: Range<u64>,
+}
 
 /// What an applier has done so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,9 +55,48 @@ pub struct Cursor {
     pub(super) absent: BTreeSet<Gfid>,
     /// Directories that have stayed parked, since no path leads to them in the second state. An unfinished clone is one.
     pub(super) strays: BTreeSet<Gfid>,
+    /// Those of the directories and fills above that are [copies](super::scope).
+    #[serde(default)]
+    pub(super) copies: BTreeSet<Gfid>,
+    #[serde(default)]
+    gaps: Vec<Gap>,
+    #[serde(default)]
+    has_unlisted_gaps: bool,
+    /// The gaps that an earlier plan has left.
+    #[serde(default)]
+    pub(super) retries: Vec<Gap>,
 }
 
 impl Cursor {
+    /// The start of a plan that also tries to fill the gaps of an earlier one.
+    #[must_use]
+    pub fn retrying(gaps: Vec<Gap>) -> Self {
+        Self { retries: gaps, ..Self::default() }
+    }
+
+    /// What could not be copied so far, in the first 100 files.
+    #[must_use]
+    pub fn gaps(&self) -> &[Gap] {
+        &self.gaps
+    }
+
+    /// Whether further files have gaps. Only the log names those.
+    #[must_use]
+    pub const fn has_unlisted_gaps(&self) -> bool {
+        self.has_unlisted_gaps
+    }
+
+    pub(super) fn add_gap(&mut self, gap: Gap) {
+        tracing::warn!(gfid = %gap.gfid, bytes = ?gap.bytes, "skipping data that the snapshot cannot read");
+        if let Some(Gap { bytes, .. }) = self.gaps.iter_mut().find(|known| known.gfid == gap.gfid) {
+            *bytes = bytes.start.min(gap.bytes.start)..bytes.end.max(gap.bytes.end);
+        } else if self.gaps.len() < GAPS_MAX {
+            self.gaps.push(gap);
+        } else {
+            self.has_unlisted_gaps = true;
+        }
+    }
+
     /// Whether the plan was carried out.
     #[must_use]
     pub fn is_done(&self) -> bool {

@@ -8,6 +8,7 @@ use super::fill::chunks;
 use super::source::Reader;
 use super::{ApplyError, Res};
 use crate::jobs::maintenance::Maintenance;
+use brickraft_driver::{now, since};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, FileKind, Gfid};
 use brickraft_vocabulary::snapshot::query::Target;
@@ -19,9 +20,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The cache of directories' names is emptied when it has more.
 const CACHED_MAX: usize = 1 << 20;
+/// Users may be waiting for the end of the job meanwhile.
+const SEARCH_MAX: Duration = Duration::from_secs(20);
+/// Such paths are stored in records.
+const PATH_CHARS_MAX: usize = 1024;
 
 /// One line of a diff. Paths are printable, and those of directories end with a slash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,17 +122,17 @@ impl Tree<'_> {
     }
 
     /// Removes those of `files` that have a name in `dir`. Returns their paths, and the subdirectories.
-    fn search(&mut self, dir: Gfid, files: &mut BTreeSet<Gfid>) -> Res<(Vec<String>, Vec<Gfid>)> {
+    fn search(&mut self, dir: Gfid, files: &mut BTreeSet<Gfid>) -> Res<(BTreeMap<Gfid, String>, Vec<Gfid>)> {
         let (mut names, mut dirs) = (Vec::new(), Vec::new());
         self.list(dir, None, |page| {
             for (name, (gfid, kind)) in page {
                 dirs.extend((kind == FileKind::Dir).then_some(gfid));
-                names.extend(files.remove(&gfid).then_some(name));
+                names.extend(files.remove(&gfid).then_some((gfid, name)));
             }
             Ok(())
         })?;
         let path = if names.is_empty() { None } else { self.path(dir)? };
-        Ok((path.iter().flat_map(|path| names.iter().map(|name| join(path, name, FileKind::File))).collect(), dirs))
+        Ok((path.iter().flat_map(|path| names.iter().map(|(gfid, name)| (*gfid, join(path, name, FileKind::File)))).collect(), dirs))
     }
 }
 
@@ -195,6 +201,34 @@ impl Changed {
     }
 }
 
+/// A file is usually in the bucket of its directory.
+fn likely_parents(client: &Maintenance, files: &BTreeSet<Gfid>) -> Res<Vec<Gfid>> {
+    let mut dirs = Vec::new();
+    for bucket in BTreeSet::from_iter(files.iter().map(|file| file.bucket())) {
+        for page in client.groups.router.object_pages(&Caller::process(), bucket) {
+            let page = page.map_err(|e| ApplyError::Failed(format!("list bucket {:04x}", bucket.0), e))?;
+            dirs.extend(page.into_iter().filter(|(_, kind, _)| *kind == FileKind::Dir).map(|(dir, ..)| dir));
+        }
+    }
+    Ok(dirs)
+}
+
+/// The live paths of files or of their chunks, sorted. Those that are not found within [`SEARCH_MAX`] are named by their gfids.
+pub(super) fn paths(client: &Arc<Maintenance>, mut files: BTreeSet<Gfid>) -> Vec<String> {
+    let (source, began, mut found) = (&Reader::new(client.clone(), None), now(), BTreeSet::new());
+    let (mut tree, has_time) =
+        (Tree { source, cut: Cut::LIVE, top: (Gfid::ROOT, "/"), places: BTreeMap::new() }, || since(began) < SEARCH_MAX);
+    for dir in likely_parents(client, &files).unwrap_or_default().into_iter().take_while(|_| has_time()) {
+        for (file, path) in tree.search(dir, &mut files.clone()).unwrap_or_default().0 {
+            files.remove(&file);
+            found.insert(path);
+        }
+    }
+    let mut walked = client.locate(&Vec::from_iter(files.iter().copied()), &has_time).unwrap_or_default();
+    found.extend(files.into_iter().map(|file| walked.remove(&file).unwrap_or_else(|| format!("<gfid:{file}>"))));
+    found.into_iter().map(|path| path.chars().take(PATH_CHARS_MAX).collect()).collect()
+}
+
 /// Calls `emit` with each difference below the directory `top`, whose path is given, for as long as `go_on` says so.
 ///
 /// # Errors
@@ -206,7 +240,7 @@ pub fn diff(
     go_on: &dyn Fn() -> bool,
     emit: &mut dyn FnMut(Difference),
 ) -> Res {
-    let (source, path) = (&Reader { source: client.clone(), derivation: None }, format!("{}/", top.1.trim_end_matches('/')));
+    let (source, path) = (&Reader::new(client.clone(), None), format!("{}/", top.1.trim_end_matches('/')));
     let [mut old, mut new] = [cuts.start, cuts.end].map(|cut| Tree { source, cut, top: (top.0, &path), places: BTreeMap::new() });
     let go_on = &|| go_on().then_some(()).ok_or(ApplyError::Cancelled);
     let mut emit = |change, path, new_path| go_on().map(|()| emit(Difference { change, path, new_path }));
@@ -226,17 +260,12 @@ pub fn diff(
     for dir in dirs.iter().filter(|dir| modified.remove(dir)) {
         new.path(*dir)?.map_or(Ok(()), |path| emit('M', path, None))?;
     }
-    // A file is usually in the bucket of its directory. The others are found by a walk.
+    // The others are found by a walk.
     let mut stack = vec![(top.0, true)];
-    for bucket in BTreeSet::from_iter(modified.iter().map(|file| file.bucket())) {
-        for page in client.groups.router.object_pages(&Caller::process(), bucket) {
-            let page = page.map_err(|e| ApplyError::Failed(format!("list bucket {:04x}", bucket.0), e))?;
-            stack.extend(page.into_iter().filter(|(_, kind, _)| *kind == FileKind::Dir).map(|(dir, ..)| (dir, false)));
-        }
-    }
+    stack.extend(likely_parents(client, &modified)?.into_iter().map(|dir| (dir, false)));
     while let Some((dir, descends)) = stack.pop().filter(|_| !modified.is_empty()) {
         let (paths, below) = go_on().and_then(|()| new.search(dir, &mut modified))?;
-        paths.into_iter().try_for_each(|path| emit('M', path, None))?;
+        paths.into_values().try_for_each(|path| emit('M', path, None))?;
         stack.extend(below.into_iter().filter(|_| descends).map(|dir| (dir, true)));
     }
     Ok(())

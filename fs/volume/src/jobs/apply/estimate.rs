@@ -7,10 +7,11 @@ use super::cursor::{Cursor, Listing, Progress};
 use super::fill::chunks;
 use super::source::{QUERIES_MAX, Reader};
 use super::walk::{CHECKPOINT_INTERVAL, PENDING_MAX};
-use super::{Plan, Res};
+use super::{ApplyError, Observer, Plan, Res};
 use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{Attr, Bucket, FileKind, Gfid};
 use brickraft_vocabulary::snapshot::query;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// A name or an object takes about as long as this much data.
@@ -34,6 +35,8 @@ fn take_last<T>(stack: &mut Vec<T>, count: usize) -> Vec<T> {
 #[derive(Default)]
 struct Count {
     total: Progress,
+    /// The data of new files.
+    new_bytes: BTreeMap<Bucket, u64>,
     next_bucket: Option<Bucket>,
     buckets: Vec<(Bucket, Option<query::Cursor>)>,
     /// Directories that lose names, and those that gain some.
@@ -80,6 +83,8 @@ impl Count {
             if kind == FileKind::File {
                 let share = size.min(blocks.saturating_mul(512)) / u64::from(nlink.max(visits));
                 self.total.bytes = self.total.bytes.saturating_add(share);
+                let in_bucket = self.new_bytes.entry(gfid.bucket()).or_default();
+                *in_bucket = in_bucket.saturating_add(share);
                 self.new.extend(chunks(&object)?.into_iter().map(|chunk| (chunk, nlink.max(1))));
             }
         }
@@ -137,6 +142,15 @@ impl Count {
         }
         Ok(())
     }
+}
+
+/// The bytes that the plan's new files need in each bucket.
+pub(super) fn new_bytes(source: &Reader, plan: Plan, observer: &mut dyn Observer) -> Res<BTreeMap<Bucket, u64>> {
+    let mut count = Count::of(plan);
+    while count.added.len() <= PENDING_MAX && count.step(source, plan)? {
+        observer.go_on().then_some(()).ok_or(ApplyError::Cancelled)?;
+    }
+    Ok(count.new_bytes)
 }
 
 /// The estimate of one attempt. The total is stored in the cursor, so a later attempt need not walk again.

@@ -56,7 +56,12 @@ fn begin(run: &mut Run<'_>, items: &[&Item]) -> Res {
         run.cursor.relabelled.extend(old.as_ref().map(|old| old.label.project).filter(|old| *old != new.label.project));
         // The layouts of a half-applied target do not tell which chunks it has.
         let present = old.filter(|_| !run.plan.is_from_live()).and_then(|old| chunks(&old).ok()).unwrap_or_default();
-        added.extend(chunks(new)?.difference(&present).map(|chunk| ((Gfid::FAR, far_name(*chunk, fill.gfid)), (*chunk, FileKind::File))));
+        for &chunk in chunks(new)?.difference(&present) {
+            added.insert((Gfid::FAR, far_name(chunk, fill.gfid)), (chunk, FileKind::File));
+            if run.source.copies.contains(&fill.gfid) {
+                run.source.add_copy(chunk);
+            }
+        }
     }
     if run.plan.is_in_place {
         // A directory can come back with the label of a project that has dissolved since.

@@ -12,15 +12,19 @@
 //!
 //! The claim also fences earlier appliers, and delays rebalance and check. A directory's clone needs none: it gets its name last. An *undo*
 //! applies the difference between the live tree and a snapshot; a restore that gives up its safety snapshot continues that way.
+//! A `comparison` applies the difference between the live tree and a snapshot elsewhere, and so repairs any target.
+//! Data that the source cannot read is skipped, and reported as a [`Gap`]. The restore of a directory stays within its `scope`.
 //! An applier revokes the tickets under which chunks are freed, so that a delayed request cannot free restored data.
 
 mod attach;
+mod comparison;
 mod content;
 mod cursor;
 mod detach;
 mod diff;
 mod estimate;
 mod fill;
+mod scope;
 mod source;
 mod space;
 mod sweep;
@@ -28,7 +32,7 @@ mod target;
 mod walk;
 mod window;
 
-pub use cursor::{Cursor, Progress};
+pub use cursor::{Cursor, Gap, Progress};
 pub use diff::{Difference, diff};
 pub use source::Source;
 
@@ -40,7 +44,10 @@ use crate::shared::view::OpenError;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::snapshot::Cut;
+use comparison::Comparison;
+use scope::Scope;
 use source::{Derivation, Reader};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use target::Target;
 use walk::Run;
@@ -91,6 +98,8 @@ pub struct Plan {
     to: Option<Cut>,
     /// The target is the source, so the source knows what differs in a file that the target has kept without a name.
     is_in_place: bool,
+    /// The source is a [`Comparison`].
+    compares: bool,
     /// The top directory at the target.
     root: Gfid,
     derivation: Option<Derivation>,
@@ -100,7 +109,7 @@ impl Plan {
     /// For another volume that equals the source at `from`, or is empty. Objects keep their gfids and labels.
     #[must_use]
     pub const fn replicate(from: Option<Cut>, to: Cut) -> Self {
-        Self { from, to: Some(to), is_in_place: false, root: Gfid::ROOT, derivation: None }
+        Self { from, to: Some(to), is_in_place: false, compares: false, root: Gfid::ROOT, derivation: None }
     }
 
     /// For the source itself, which has not changed since the snapshot `from`. Both snapshots have the same directory.
@@ -173,6 +182,26 @@ impl Applier {
         self.target.await_claim()
     }
 
+    /// Keeps later restores away from all objects but those of `projects`, which are nested in `top`. Where the snapshot has an object that
+    /// is elsewhere now, they make a copy. Its gfid is derived with the random `seed`.
+    pub fn confine(&mut self, top: ProjectId, projects: BTreeSet<ProjectId>, seed: u128) {
+        self.target.scope = Some(Arc::new(Scope { projects, derivation: Derivation { seed, project: top } }));
+    }
+
+    /// Checks that each group has room for the files that `plan` adds. It reads the metadata of all of them.
+    ///
+    /// # Errors
+    /// See [`ApplyError`]; `ENOSPC` if a group is too full.
+    pub fn check_room(&self, source: Arc<dyn Source>, plan: Plan, observer: &mut dyn Observer) -> Res {
+        space::check_room(&self.target, estimate::new_bytes(&Reader::new(source, plan.derivation), plan, observer)?)
+    }
+
+    /// The printable paths of the files that a finished plan has left with gaps.
+    #[must_use]
+    pub fn damaged_files(&self, cursor: &Cursor) -> Vec<String> {
+        diff::paths(&self.target.client, cursor.gaps().iter().map(|gap| gap.gfid).collect())
+    }
+
     /// Carries out `plan` from `cursor` on, and makes the result durable.
     ///
     /// # Errors
@@ -187,8 +216,21 @@ impl Applier {
     /// # Errors
     /// See [`ApplyError`].
     pub fn undo(&mut self, to: Cut, projects: &[ProjectId], observer: &mut dyn Observer) -> Res<Cursor> {
-        let source = self.client();
-        let mut run = Run::start(&mut self.target, source, Plan::restore(Cut::LIVE, to), Cursor::default(), observer)?;
+        self.apply_to_live(self.client(), Plan::restore(Cut::LIVE, to), projects, observer)
+    }
+
+    /// Makes the volume equal to the snapshot `to` of another one, whatever it contains. It reads all data on both sides, and starts again
+    /// after an error. `hashes` is the source with its reads [hashed](crate::compare::Hashed).
+    ///
+    /// # Errors
+    /// See [`ApplyError`].
+    pub fn repair(&mut self, data: Arc<dyn Source>, hashes: Arc<dyn Source>, to: Cut, observer: &mut dyn Observer) -> Res<Cursor> {
+        let source = Arc::new(Comparison { own: self.client(), data, hashes, cut: to });
+        self.apply_to_live(source, Plan { compares: true, ..Plan::restore(Cut::LIVE, to) }, &[], observer)
+    }
+
+    fn apply_to_live(&mut self, source: Arc<dyn Source>, plan: Plan, projects: &[ProjectId], observer: &mut dyn Observer) -> Res<Cursor> {
+        let mut run = Run::start(&mut self.target, source, plan, Cursor::default(), observer)?;
         sweep::sweep(&mut run, |own, objects| {
             let is_covered = |project| projects.is_empty() || projects.contains(&project);
             Ok(own
@@ -226,7 +268,7 @@ impl Applier {
     /// See [`ApplyError`].
     pub fn discard(&mut self, source: Arc<dyn Source>, plan: Plan, observer: &mut dyn Observer) -> Res {
         assert!(plan.derivation.is_some(), "only derived gfids are known to belong to the copy");
-        let (mut run, original) = (Run::removal(&mut self.target, observer)?, Reader { source, derivation: plan.derivation });
+        let (mut run, original) = (Run::removal(&mut self.target, observer)?, Reader::new(source, plan.derivation));
         sweep::sweep(&mut run, |_, objects| original.exist(plan.to, objects))?;
         self.target.sync()
     }

@@ -1,6 +1,7 @@
 //! Reads snapshots in batches. Each call costs one round trip, and speaks of objects by the gfids that they have at the target.
 
 use super::cursor::Listing;
+use super::scope::Scope;
 use super::{ApplyError, Res};
 use crate::jobs::maintenance::Maintenance;
 use crate::support::parallel::in_parallel;
@@ -12,6 +13,7 @@ use brickraft_vocabulary::snapshot::query::{Answer, Answered, Cursor, Query, Tar
 use brickraft_vocabulary::snapshot::{Cut, Object};
 use brickraft_vocabulary::stripe::{ChunkSizes, Layout, XATTR_LAYOUT, is_chunk};
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -110,14 +112,31 @@ pub(super) type Page<T> = (Vec<T>, Option<Cursor>);
 
 #[derive(Clone)]
 pub(super) struct Reader {
-    pub source: Arc<dyn Source>,
-    pub derivation: Option<Derivation>,
+    source: Arc<dyn Source>,
+    /// For all objects.
+    derivation: Option<Derivation>,
+    /// Live objects outside it count as absent.
+    pub scope: Option<Arc<Scope>>,
+    /// The objects of the target that have the scope's derivation.
+    pub copies: Arc<BTreeSet<Gfid>>,
 }
 
 impl Reader {
-    /// Translates a gfid between the source and the target.
+    pub fn new(source: Arc<dyn Source>, derivation: Option<Derivation>) -> Self {
+        Self { source, derivation, scope: None, copies: Arc::default() }
+    }
+
+    pub fn add_copy(&mut self, gfid: Gfid) {
+        Arc::make_mut(&mut self.copies).insert(gfid);
+    }
+
+    fn derivation_of(&self, gfid: Gfid) -> Option<Derivation> {
+        self.derivation.or(self.scope.as_ref().filter(|_| self.copies.contains(&gfid)).map(|scope| scope.derivation))
+    }
+
+    /// Translates a gfid between the source and the target. That of a scope's copy only goes from the target to the source.
     pub fn map(&self, gfid: Gfid) -> Gfid {
-        self.derivation.map_or(gfid, |derivation| derivation.map(gfid))
+        self.derivation_of(gfid).map_or(gfid, |derivation| derivation.map(gfid))
     }
 
     /// `parse` gets each answer, and returns `None` for one of the wrong kind. The queries have the source's gfids.
@@ -132,11 +151,16 @@ impl Reader {
 
     pub fn describe(&self, cut: Option<Cut>, objects: &[Gfid]) -> Res<Vec<Option<Object>>> {
         let Some(cut) = cut else { return Ok(vec![None; objects.len()]) };
-        self.ask(objects.iter().map(|gfid| Query::Describe(cut, self.map(*gfid))), |answer| match (if_any(answer)?, self.derivation) {
-            (Some((Answer::Object(object), _)), Some(derivation)) => Ok(Some(Some(derivation.object(*object)?))),
-            (Some((Answer::Object(object), _)), None) => Ok(Some(Some(*object))),
-            (other, _) => Ok(other.is_none().then_some(None)),
-        })
+        let found = self.ask(objects.iter().map(|gfid| Query::Describe(cut, self.map(*gfid))), |answer| match if_any(answer)? {
+            Some((Answer::Object(object), _)) => Ok(Some(Some(*object))),
+            other => Ok(other.is_none().then_some(None)),
+        })?;
+        let scope = self.scope.as_ref().filter(|_| cut == Cut::LIVE);
+        let translate = |(gfid, object): (&Gfid, Option<Object>)| match (object, self.derivation_of(*gfid)) {
+            (Some(object), Some(derivation)) => derivation.object(object).map(Some).map_err(|e| unreadable(*gfid, e)),
+            (object, _) => Ok(object.filter(|object| scope.is_none_or(|scope| scope.projects.contains(&object.label.project)))),
+        };
+        objects.iter().zip(found).map(translate).collect()
     }
 
     pub fn exist(&self, cut: Option<Cut>, objects: &[Gfid]) -> Res<Vec<bool>> {

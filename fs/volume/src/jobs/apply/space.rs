@@ -1,18 +1,44 @@
-//! Reserves disk space for files that had it for their whole length, as after fallocate.
+//! Checks that a copy has room, and reserves disk space for files that had it for their whole length, as after fallocate.
 //!
 //! A snapshot records how much space a file had, but not where. So a file that was reserved in part only gets the space of its data.
 
-use super::Res;
 use super::fill::Item;
 use super::target::Target;
-use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Reply};
+use super::{ApplyError, Res};
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::snapshot::Object;
 use brickraft_vocabulary::snapshot::layout::BLOCK_BYTES;
 use brickraft_vocabulary::stripe::{Layout, UNIT, XATTR_LAYOUT, is_chunk};
+use brickraft_vocabulary::translator::Translator;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// File systems differ by less in what they count for the same file.
 const SLACK_BYTES: u64 = BLOCK_BYTES;
+
+/// Fails if a group has less free space than its buckets need.
+pub(super) fn check_room(target: &Target, needs: BTreeMap<Bucket, u64>) -> Res {
+    let mut by_group = BTreeMap::<usize, u64>::new();
+    for (bucket, bytes) in needs {
+        let sum = by_group.entry(target.home(Gfid::placeholder(bucket))).or_default();
+        *sum = sum.saturating_add(bytes);
+    }
+    for (number, needed) in by_group {
+        let failed = |e| ApplyError::Failed(format!("read the free space of group {number}"), e);
+        let group = target.client.groups.router.group(number).map_err(failed)?;
+        let (Reply::StatFs(disk), _) = group.call_as(&Caller::process(), &Fop::StatFs, &[]).map_err(failed)? else {
+            return Err(failed(Errno::EIO));
+        };
+        let free = disk.bavail.saturating_mul(disk.frsize.into());
+        if needed > free {
+            let what =
+                format!("the copy needs {} MiB in replica group {number}, which has {} MiB free", needed.div_ceil(1 << 20), free >> 20);
+            return Err(ApplyError::Failed(what, Errno::ENOSPC));
+        }
+    }
+    Ok(())
+}
 
 fn length(ranges: &[Range<u64>]) -> u64 {
     ranges.iter().map(|range| range.end - range.start).sum()

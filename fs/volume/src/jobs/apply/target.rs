@@ -1,5 +1,6 @@
 //! Sends an applier's operations to the groups of its target, and makes them durable.
 
+use super::scope::Scope;
 use super::{ApplyError, Res};
 use crate::config::record::{BucketTable, VolumeRecord};
 use crate::distribute::BACKGROUND;
@@ -73,13 +74,15 @@ pub(super) struct Target {
     pub needs_pointers: bool,
     /// Ends the temporary names of this claim in `FAR`.
     pub tag: Gfid,
+    /// `None`: plans may change the whole volume.
+    pub scope: Option<Arc<Scope>>,
     /// The primaries that were used since the last sync. Queries count too, since they may show unsynced work of an earlier applier.
     unsynced: BTreeMap<usize, Order>,
 }
 
 impl Target {
     pub fn new(client: Arc<Maintenance>) -> Self {
-        Self { client, table: BucketTable::single(), needs_pointers: false, tag: Gfid::FAR, unsynced: BTreeMap::new() }
+        Self { client, table: BucketTable::single(), needs_pointers: false, tag: Gfid::FAR, scope: None, unsynced: BTreeMap::new() }
     }
 
     pub fn configure(&mut self, volume: &VolumeRecord, claim: &str) {

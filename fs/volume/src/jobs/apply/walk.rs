@@ -5,10 +5,10 @@ use super::estimate::Estimator;
 use super::source::{Reader, unreadable};
 use super::target::{Name, Target, leave, lookup};
 use super::window::Limit;
-use super::{ApplyError, Observer, Plan, Res, Source, attach, detach, fill};
+use super::{ApplyError, Observer, Plan, Res, Source, attach, comparison, detach, fill, scope};
 use brickraft_driver::{now, since};
-use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
-use brickraft_vocabulary::snapshot::{Cut, query};
+use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::snapshot::{Cut, Object, query};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -57,12 +57,18 @@ impl Plan {
     pub(super) fn is_from_live(&self) -> bool {
         self.from == Some(Cut::LIVE)
     }
+
+    /// Whether it returns the live tree to a snapshot of the same volume.
+    pub(super) fn is_undo(&self) -> bool {
+        self.is_from_live() && !self.compares
+    }
 }
 
 impl<'a> Run<'a> {
     pub fn start(target: &'a mut Target, source: Arc<dyn Source>, plan: Plan, cursor: Cursor, observer: &'a mut dyn Observer) -> Res<Self> {
         target.await_claim()?;
-        let (source, estimator) = (Reader { source, derivation: plan.derivation }, Estimator::new(plan, &cursor));
+        let (mut source, estimator) = (Reader::new(source, plan.derivation), Estimator::new(plan, &cursor));
+        (source.scope, source.copies) = (target.scope.clone(), cursor.copies.clone().into());
         Ok(Self {
             plan,
             source,
@@ -125,7 +131,12 @@ impl<'a> Run<'a> {
 
     fn checkpoint(&mut self) -> Res {
         self.target.sync()?;
-        if !self.plan.is_from_live() {
+        if !self.source.copies.is_empty() {
+            let pending = self.cursor.dirs.iter().map(|listing| listing.dir).chain(self.cursor.fills.iter().map(|fill| fill.gfid));
+            self.cursor.copies = pending.filter(|gfid| self.source.copies.contains(gfid)).collect();
+            self.source.copies = self.cursor.copies.clone().into();
+        }
+        if !self.plan.is_undo() {
             self.observer.checkpoint(&self.cursor).map_err(ApplyError::Checkpoint)?;
         }
         self.last_checkpoint = now();
@@ -134,7 +145,7 @@ impl<'a> Run<'a> {
 
     /// No step of a pass is repeated once the next pass has begun.
     fn next_pass(&mut self) -> Res {
-        let Self { cursor, plan, target, .. } = self;
+        let Self { cursor, plan, target, source, .. } = self;
         cursor.absent.clear();
         cursor.pass = match (cursor.pass, plan.from) {
             (Pass::Start, None) => {
@@ -145,7 +156,13 @@ impl<'a> Run<'a> {
             }
             (Pass::Start, Some(_)) => Pass::Detach,
             (Pass::Detach, _) => Pass::Attach,
-            (Pass::Attach, Some(_)) => Pass::Update,
+            (Pass::Attach, Some(_)) => {
+                let files = Vec::from_iter(cursor.retries.iter().map(|gap| gap.gfid));
+                let in_both = source.exist(plan.to, &files)?.into_iter().zip(target.has(files.iter().copied())?);
+                let left = files.into_iter().zip(in_both).filter(|(_, in_both)| *in_both == (true, true));
+                cursor.fills.extend(left.map(|(gfid, _)| Fill::new(gfid, Base::Known)));
+                Pass::Update
+            }
             _ => Pass::Done,
         };
         if cursor.is_done() {
@@ -174,8 +191,17 @@ impl<'a> Run<'a> {
             changed.extend(page);
         }
         let updates = self.cursor.pass == Pass::Update;
-        let later = self.source.describe(Some(self.plan.cuts().end), &Vec::from_iter(changed))?.into_iter().flatten().map(|o| o.attr);
-        let objects: Vec<_> = later.filter(|attr| updates || attr.kind == FileKind::Dir).collect();
+        let later = self.source.describe(Some(self.plan.cuts().end), &Vec::from_iter(changed))?.into_iter().flatten();
+        let (later, files): (Vec<_>, Vec<_>) = later.partition(|object| updates || object.attr.kind == FileKind::Dir);
+        if self.cursor.pass == Pass::Detach && self.plan.is_undo() {
+            self.shrink_first(files)?;
+        }
+        let (mut objects, mut equal) = (Vec::from_iter(later.iter().map(|object| object.attr.clone())), BTreeSet::new());
+        if self.plan.compares {
+            let pairs = self.with_final_states(later)?;
+            objects = pairs.iter().map(|(live, _)| live.attr.clone()).collect();
+            equal = if updates { comparison::equal(&self.source, self.plan.cuts(), pairs)? } else { equal };
+        }
         if updates {
             // A file that has lost one of several names is still parked.
             let parked = self.target.run_if_any(Vec::from_iter(objects.iter().map(|attr| match attr.kind {
@@ -184,11 +210,28 @@ impl<'a> Run<'a> {
             })))?;
             self.cursor.strays.extend(parked.iter().flatten().filter_map(Reply::object));
         }
+        objects.retain(|attr| !equal.contains(&attr.gfid));
         // A source also lists objects to which no path or layout leads, and which were therefore never copied.
         let present = self.target.has(objects.iter().map(|attr| attr.gfid))?;
         for gfid in objects.iter().zip(present).filter(|(_, has)| *has).map(|(attr, _)| attr.gfid) {
             if updates { self.cursor.fills.push(Fill::new(gfid, Base::Known)) } else { self.cursor.dirs.push(Listing::new(gfid, false)) }
         }
+        Ok(())
+    }
+
+    /// Pairs objects with what they have to become, and leaves out those that have to go.
+    fn with_final_states(&self, objects: Vec<Object>) -> Res<Vec<(Object, Object)>> {
+        let wanted = self.source.describe(self.plan.to, &Vec::from_iter(objects.iter().map(|object| object.attr.gfid)))?;
+        Ok(objects.into_iter().zip(wanted).filter_map(|(object, wanted)| Some((object, wanted?))).collect())
+    }
+
+    /// An undo often finds the disk full, so it frees space before it needs any.
+    fn shrink_first(&mut self, files: Vec<Object>) -> Res {
+        let has_grown = |(live, old): &(Object, Object)| {
+            live.attr.size > old.attr.size || live.attr.blocks.saturating_sub(old.attr.blocks) > PAYLOAD_BYTES_MAX as u64 / 512
+        };
+        let grown = self.with_final_states(files)?.into_iter().filter(has_grown);
+        self.cursor.fills.extend(grown.map(|(live, _)| Fill::new(live.attr.gfid, Base::Known)));
         Ok(())
     }
 
@@ -219,6 +262,7 @@ impl<'a> Run<'a> {
         if attaches {
             objects.iter().for_each(|gfid| _ = self.cursor.absent.remove(gfid));
             self.cursor.fills.extend(finished.into_iter().map(|dir| Fill::new(dir, Base::Empty)));
+            scope::substitute_copies(self, &mut names, &kept)?;
             return attach::attach(self, names, &kept);
         }
         detach::detach(self, names, &kept)?;

@@ -5,19 +5,21 @@ use crate::geo::{Call, INTERVAL_S, Peer, Point, Position, Role, Round, Session};
 use crate::names::check_name;
 use crate::node::commands::secure::{credential_create, credential_revoke};
 use crate::node::context::claims::check_no_jobs;
-use crate::node::context::{PEER_ANSWER, TRIES_MAX, is_refusal, random_id};
+use crate::node::context::{PEER_ANSWER, TRIES_MAX, is_refusal, random_id, started};
+use crate::node::controllers::geo::base;
 use crate::node::controllers::geo::clients::Reader;
 use crate::node::controllers::geo::limits;
 use crate::node::controllers::geo::link::Link;
 use crate::node::controllers::geo::side::{Side, eligible};
 use crate::node::security::{Caller, access, is_secure};
 use crate::protocol::{Ask, Secret, Whoami, with_port};
-use crate::records::ClusterView;
+use crate::records::{ClusterView, VolumeRecord};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use brickraft_brick::store::Limits;
 use brickraft_net::hex;
 use brickraft_net::identity::Identity;
 use brickraft_vocabulary::snapshot::Cut;
+use brickraft_volume::record::GeoState;
 use rcgen::{KeyPair, PublicKeyData};
 
 /// Several times the size of a credential with all its authorities.
@@ -127,27 +129,62 @@ pub fn source(side: &Side, caller: &Caller, (volume, volume_id): (String, String
     Ok(Peer { address: format!("{address}:{port}"), servers: Vec::new(), volume, volume_id, credential })
 }
 
-/// Makes an empty volume a target. `needed` are the limits of the source's groups.
+/// The last snapshot of a target without a session. No source is known to have it.
+pub fn last_received(side: &Side, view: &ClusterView) -> Result<Point> {
+    let last = base::candidates(side, view).pop().context("its snapshots are not recovered yet; start the volume, and try again")?;
+    Ok(Point { id: None, ..last })
+}
+
+/// Makes a volume a target without a session. It can be repeated.
+pub async fn accept(side: &Side, view: &ClusterView) -> Result<Session> {
+    let (name, cluster) = (side.name()?, &side.cx.cluster);
+    let volume = if side.volume(view)?.geo_state().is_some() { started(view, &name)? } else { eligible(view, &name)? };
+    let set = async |state| {
+        let edit = |volume: &mut VolumeRecord| {
+            let view = cluster.view();
+            ensure!(!view.geo.contains_key(&volume.id), "Volume {name} has a session (brickraft volume geo-replication {name} delete)");
+            check_no_jobs(&view, volume).map(|()| volume.set_geo_state(Some(state)))
+        };
+        cluster.change_volume(&name, edit).await
+    };
+    let state = match volume.received_cut() {
+        Some(cut) => GeoState::Received(cut),
+        None => {
+            set(GeoState::ReadOnly).await?;
+            GeoState::Received(side.take_snapshot(&Round::new(None, 0).snapshot).await?.cut)
+        }
+    };
+    set(state).await.map(|()| Session { role: Role::Target, ..Session::default() })
+}
+
+/// Makes a volume a target, if it is empty or a target without a session. `needed` are the limits of the source's groups.
 pub async fn attach(side: &Side, peer: Peer, needed: &[Limits]) -> Result<Session> {
     let (view, name) = (side.cx.cluster.read().await?, side.name()?);
-    let missing = limits::shortfalls(needed, &limits::of_volume(&side.cx, eligible(&view, &name)?).await?).join("; ");
+    let is_seeded = side.volume(&view)?.received_cut().is_some() && view.geo.get(&side.volume_id).is_none_or(|old| old.is_incomplete);
+    let volume = if is_seeded { started(&view, &name)? } else { eligible(&view, &name)? };
+    let missing = limits::shortfalls(needed, &limits::of_volume(&side.cx, volume).await?).join("; ");
     ensure!(
         missing.is_empty(),
         "its file systems hold less than the source's ({missing}). With `force`, a file that does not fit will stop the replication"
     );
     let reader = Reader::new(side).await?;
-    let not_empty = || anyhow!("Volume {name} is not empty; a target must be");
+    let not_empty =
+        || anyhow!("Volume {name} is not empty; to replace its files, run there: brickraft volume geo-replication {name} accept");
     let check_unused = |old: &Session| {
         let is_unused = old.peer.volume_id == peer.volume_id && (old.role, old.attempt, old.term) == (Role::Target, 0, 0);
         ensure!(is_unused, "Volume {name} already has a session, with {} (brickraft volume geo-replication {name} delete)", old.peer);
         Ok(())
     };
+    let target = Session { peer: peer.clone(), role: Role::Target, interval_s: INTERVAL_S, ..Session::default() };
     let session = match view.geo.get(&side.volume_id) {
-        Some(old) => check_unused(old).map(|()| old.clone())?,
-        None if reader.is_empty(Cut::LIVE).await? => {
-            let round = Some(Round::new(None, 0));
-            insert(side, Session { peer: peer.clone(), role: Role::Target, interval_s: INTERVAL_S, round, ..Session::default() }).await?
+        Some(_) if is_seeded => return side.try_update(&|session, _| check_unused(session).map(|()| session.peer = peer.clone())).await,
+        None if is_seeded => {
+            // Its live tree may have a part of a later round.
+            let (base, round) = (Some(last_received(side, &view)?), Some(Round { is_abandoned: true, ..Round::default() }));
+            return insert(side, Session { base, round, is_incomplete: true, ..target }).await;
         }
+        Some(old) => check_unused(old).map(|()| old.clone())?,
+        None if reader.is_empty(Cut::LIVE).await? => insert(side, Session { round: Some(Round::new(None, 0)), ..target }).await?,
         None => return Err(not_empty()),
     };
     let base = match session.round {

@@ -3,7 +3,7 @@
 mod create;
 
 use super::secure::credential_create;
-use crate::geo::{Call, Command, GeoRequest, Point, Role, Round, Session, Status, attach, statuses};
+use crate::geo::{Call, Command, GeoRequest, Role, Round, Session, Status, attach, statuses};
 use crate::node::bricks::Bricks;
 use crate::node::context::{clock_s, exists, value};
 use crate::node::controllers::geo::clients::Reader;
@@ -13,7 +13,6 @@ use crate::node::controllers::geo::receiver::Receivers;
 use crate::node::controllers::geo::side::{Side, Site};
 use crate::node::security::{Caller, access, disclose, is_secure};
 use crate::records::ClusterView;
-use crate::snapshot::Origin;
 use anyhow::{Context as _, Result, bail, ensure};
 use brickraft_volume::apply::WHOLE_VOLUME;
 use serde_json::Value;
@@ -70,6 +69,7 @@ impl GeoCommands {
             Command::Delete { force: true } if volume.geo_state().is_some() && !view.geo.contains_key(&volume.id) => {
                 return delete_lost(side, &view).await;
             }
+            Command::Accept => return create::accept(side, &view).await,
             _ => {}
         }
         let session = side.session(&view)?;
@@ -135,13 +135,10 @@ type Attachments<'a> = (Vec<u8>, &'a mut Option<Vec<u8>>);
 
 /// `volume recover` rebuilds a volume and its snapshots, but not its session. A target returns to the last snapshot that it received.
 async fn delete_lost(side: &Side, view: &ClusterView) -> Result<Session> {
-    let (volume, snapshots) = (side.volume(view)?, view.snapshots_of(&side.volume_id));
+    let volume = side.volume(view)?;
     let mut session = Session { role: Role::Deleting, ..Session::default() };
     if volume.received_cut().is_some() {
-        let last = snapshots.ready().into_iter().rfind(|record| record.origin == Origin::Geo);
-        let last = last.context("its snapshots are not recovered yet; start the volume, and try again")?;
-        (session.base, session.round) =
-            (Some(Point { name: last.name.clone(), cut: last.cut, ..Point::default() }), Some(Round::default()));
+        (session.base, session.round) = (Some(create::last_received(side, view)?), Some(Round::default()));
     }
     ensure!(side.store(view, &session, volume.clone()).await?, "the volume was changed meanwhile; try again");
     Ok(session)

@@ -143,10 +143,25 @@ impl Writer {
         Ok(futures_util::future::try_join(run, store_all).await?.0)
     }
 
-    /// Returns the live tree to the session's base.
-    pub async fn undo(&self, session: &Session) -> Result<()> {
+    /// The paths of the files that a finished plan has left with gaps.
+    pub async fn damaged_files(&self, cursor: &Cursor) -> Result<Vec<String>> {
+        let cursor = cursor.clone();
+        self.run(move |applier| Ok(applier.lock().unwrap_or_else(PoisonError::into_inner).damaged_files(&cursor))).await
+    }
+
+    /// Returns the live tree to the session's base, and records what could not be read of that.
+    pub async fn undo(&self, side: &Side, session: &Session) -> Result<()> {
         let cut = session.base.as_ref().context("the session has no snapshot")?.cut;
         let undone = self.write(move |applier, observer| applier.undo(cut, &[], observer), async |_| Ok(())).await;
-        undone.map(drop).context("return to the last complete snapshot")
+        let paths = self.damaged_files(&undone.context("return to the last complete snapshot")?).await?;
+        if !paths.is_empty() {
+            side.update(&|session| {
+                session.damage.paths.retain(|known| !paths.contains(known));
+                session.damage.paths.extend_from_slice(&paths);
+                session.is_incomplete = true;
+            })
+            .await?;
+        }
+        Ok(())
     }
 }

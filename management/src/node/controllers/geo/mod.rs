@@ -3,22 +3,29 @@
 //! In a *round* the source takes a snapshot, the target applies its difference from the *base*, and takes a snapshot of its own, which is the
 //! next base. The source opens all connections, but the applier runs at the target, so the source's credential never reaches a brick.
 //!
-//! 1. A round needs the same base on both sides. The source keeps the old base until it hears that the target has recorded the new one.
+//! 1. An ordinary round needs the same base on both sides. The source keeps the old base until it hears that the target has recorded the new one.
 //! 2. Each *attempt* at a round has a number in the target's record. Every transaction of the receiver checks it, including the applier's
 //!    claim of the volume, which the bricks enforce. So a later attempt or a promotion shuts out all earlier ones.
 //! 3. Commands only change the record. The store's leader does what the record asks for, so its work resumes after a crash.
+//!
+//! A *comparing* round needs no base: it reads both volumes, and sends what differs. It runs whenever the bases disagree or a side has lost
+//! files. If the source may be the side that is behind, the target first keeps its state in a snapshot.
 //!
 //! | module | does |
 //! |---|---|
 //! | `side`, `link` | this side's record; calls to the other side |
 //! | `sender`, `receiver`, `tunnel` | the two halves of a round; the applier's queries between them |
 //! | `clients` | the blocking clients that read and write the volume |
+//! | `base` | finds the base again after a restore of the store |
+//! | `pace` | the bandwidth limit |
 //! | `switch` | promotion, resync and deletion |
 //! | `limits`, `quotas` | what the two volumes must agree on |
 
+pub mod base;
 pub mod clients;
 pub mod limits;
 pub mod link;
+mod pace;
 mod quotas;
 pub mod receiver;
 mod sender;
@@ -95,6 +102,9 @@ async fn step(side: &Side) -> Result<()> {
         return side.remove().await;
     }
     side.delete_unused_snapshots(&view).await?;
+    if matches!(session.role, Role::Target | Role::Promoting) && base::is_lost(side, &view, session.base.as_ref()) {
+        base::replace_at_target(side, &view).await?;
+    }
     drop(view);
     match session.role {
         Role::Source | Role::Demoted => sender::step(side, &session).await,

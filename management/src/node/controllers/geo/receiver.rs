@@ -1,18 +1,22 @@
 //! The target's half of a round. It runs on whichever server the source has reached, for as long as the source keeps polling.
 
+use super::base;
 use super::clients::{Reader, Writer};
 use super::quotas;
 use super::side::{Side, printable};
 use super::tunnel::{RemoteSource, Tunnel};
-use crate::geo::{Forecast, Offer, Outcome, Point, Role, Round, Session, Verdict};
+use crate::geo::{Damage, Forecast, Offer, Outcome, Point, Role, Round, Session, Verdict};
+use crate::node::context::failure::Permanent;
 use crate::node::context::{PEER_ANSWER, Worker, clock_s};
+use crate::node::controllers::snapshots;
 use crate::protocol::ANSWER_TIMEOUT;
-use crate::records::ClusterView;
-use crate::snapshot::SnapshotState;
+use crate::records::{ClusterView, VolumeRecord};
+use crate::snapshot::{NewSnapshot, Origin, SnapshotState};
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use brickraft_driver::task::{self, Guard};
 use brickraft_driver::{now, since};
-use brickraft_volume::apply::{Cursor, Plan, WHOLE_VOLUME, release};
+use brickraft_vocabulary::snapshot::Cut;
+use brickraft_volume::apply::{Applier, Cursor, Observer, Plan, WHOLE_VOLUME, release};
 use brickraft_volume::compare::{Hashed, compare};
 use brickraft_volume::network::WATCH;
 use serde::Deserialize;
@@ -22,6 +26,11 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::watch;
+
+/// Begins the name of a snapshot with what a comparing round has replaced.
+const KEPT_PREFIX: &str = "before-repair-";
+/// So many of those can a source cause.
+const KEPT_MAX: usize = 16;
 
 struct Attempt {
     number: u64,
@@ -39,14 +48,18 @@ impl Receivers {
     /// Starts an attempt.
     pub async fn accept(&self, side: &Side, offer: Offer) -> Result<Session> {
         ensure!(offer.snapshot.id.as_ref().is_some_and(|id| id.len() <= 36), "the snapshot has no valid id");
+        ensure!(offer.snapshot.cut < Cut::LIVE, "the snapshot has no valid number");
         quotas::check(&offer)?;
         let session = side
             .try_update(&|session, _| {
                 ensure!(session.role == Role::Target, "the volume {}", session.role.explain());
-                session.check_complete()?;
+                if !offer.compares && offer.snapshot.id != offer.expected.base {
+                    session.check_complete()?;
+                }
                 let (expected, base) = (&offer.expected, session.base.as_ref().context("`create` has not finished")?);
                 let is_expected = (expected.term, expected.attempt, &expected.base) == (session.term, session.attempt, &base.id);
-                ensure!(is_expected && offer.from.is_some() == base.id.is_some(), "the target has changed since the source asked");
+                let has_base = offer.compares || offer.from.is_some() == base.id.is_some();
+                ensure!(is_expected && has_base, "the target has changed since the source asked");
                 (session.attempt, session.interval_s) = (session.attempt + 1, offer.interval_s);
                 Ok(())
             })
@@ -141,34 +154,68 @@ impl Attempt {
         Ok(Outcome::Received(side.position(&session)))
     }
 
-    /// Makes the live tree equal to the offered snapshot.
-    async fn apply(&self, offer: &Offer, tunnel: &Tunnel, source: RemoteSource) -> Result<Session> {
-        let (side, fresh) = (&self.side, Round::new(offer.snapshot.id.clone(), offer.snapshot.time));
+    /// Claims the volume for an ordinary round, after undoing any other.
+    async fn begin(&self, offer: &Offer) -> Result<(Writer, Session)> {
+        let fresh = Round::new(offer.snapshot.id.clone(), offer.snapshot.time);
         let begin = |session: &mut Session| {
             let round = session.round.get_or_insert_with(|| fresh.clone());
-            round.is_abandoned |= round.snapshot.id != fresh.snapshot.id;
+            round.is_abandoned |= round.snapshot.id != fresh.snapshot.id || round.compares;
         };
-        let (mut writer, mut session) = Writer::claim(side, &begin).await?;
-        if resumable(&session, offer).is_none() {
-            writer.undo(&session).await?;
-            // The tree is whole, so a waiting rebalance gets its turn. The round may need the space.
-            side.try_update(&|session, volume| {
-                session.round = None;
-                release(volume, WHOLE_VOLUME);
-                Ok(())
-            })
-            .await?;
-            (writer, session) = Writer::claim(side, &begin).await?;
+        let (writer, session) = Writer::claim(&self.side, &begin).await?;
+        if resumable(&session, offer).is_some() {
+            return Ok((writer, session));
         }
-        let start = session.round.and_then(|round| round.cursor).map(Cursor::deserialize).transpose()?.unwrap_or_default();
-        let (plan, first) = (Plan::replicate(offer.from, offer.snapshot.cut), start.clone());
+        self.roll_back(&writer, &session).await?;
+        // The undo may have found the base damaged.
+        self.side.read().await?.check_complete()?;
+        Writer::claim(&self.side, &begin).await
+    }
+
+    async fn roll_back(&self, writer: &Writer, session: &Session) -> Result<()> {
+        if !base::is_lost(&self.side, &self.side.cx.cluster.view(), session.base.as_ref()) {
+            writer.undo(&self.side, session).await?;
+        }
+        // The tree is whole, so a waiting rebalance gets its turn. The round may need the space.
+        let end = |session: &mut Session, volume: &mut VolumeRecord| {
+            session.round = None;
+            release(volume, WHOLE_VOLUME);
+            Ok(())
+        };
+        self.side.try_update(&end).await.map(drop)
+    }
+
+    /// Claims the volume for a comparing round, which can begin with any tree.
+    async fn begin_comparison(&self, offer: &Offer) -> Result<(Writer, Session)> {
+        let (side, session) = (&self.side, self.side.read().await?);
+        let has_kept = session.round.as_ref().is_some_and(|round| round.has_kept_target);
+        if offer.from.is_none() && !has_kept {
+            if session.round.is_some() {
+                let (writer, session) = Writer::claim(side, &Session::abandon_round).await?;
+                self.roll_back(&writer, &session).await?;
+            }
+            keep_state(side, session.base.as_ref().context("the session has no snapshot")?).await?;
+        }
+        let has_kept_target = has_kept || offer.from.is_none();
+        let fresh = Round { compares: true, has_kept_target, ..Round::new(offer.snapshot.id.clone(), offer.snapshot.time) };
+        Writer::claim(side, &|session| session.round = Some(fresh.clone())).await
+    }
+
+    /// Makes the live tree equal to the offered snapshot.
+    async fn apply(&self, offer: &Offer, tunnel: &Tunnel, source: RemoteSource) -> Result<Session> {
+        let (side, compares, cut) = (&self.side, offer.compares, offer.snapshot.cut);
+        let (writer, session) = if compares { self.begin_comparison(offer).await? } else { self.begin(offer).await? };
+        let stored = session.round.and_then(|round| round.cursor).map(Cursor::deserialize).transpose()?;
+        let start = stored.unwrap_or_else(|| Cursor::retrying(session.damage.gaps));
+        let (plan, first) = (Plan::replicate(offer.from, cut), start.clone());
         let store = async |cursor: Cursor| {
-            let (stored, bytes, objects, has_recovered) =
-                (serde_json::to_value(&cursor)?, tunnel.bytes.take(), cursor.progress.objects, cursor != start);
+            // A comparison always starts at the beginning.
+            let stored = (!compares).then(|| serde_json::to_value(&cursor)).transpose()?;
+            let has_recovered = if compares { cursor.progress.bytes > 0 } else { cursor != start };
+            let (bytes, objects) = (tunnel.bytes.take(), cursor.progress.objects);
             let forecast = Forecast { percent: cursor.progress.percent, left_s: cursor.progress.left_s };
             side.update(&|session| {
                 if let Some(round) = &mut session.round {
-                    (round.cursor, round.objects, round.forecast) = (Some(stored.clone()), objects, forecast);
+                    (round.cursor, round.objects, round.forecast) = (stored.clone(), objects, forecast);
                 }
                 session.count(bytes);
                 session.error.take_if(|_| has_recovered);
@@ -177,9 +224,24 @@ impl Attempt {
             drop(self.outcome.send_replace(Ok(Outcome::Running { objects, has_recovered, forecast })));
             Ok(())
         };
-        writer.write(move |applier, observer| applier.apply(Arc::new(source), plan, first, observer), store).await?;
+        let work = move |applier: &mut Applier, observer: &mut dyn Observer| {
+            if !compares {
+                return applier.apply(Arc::new(source), plan, first, observer);
+            }
+            let [data, hashes] = source.split();
+            applier.repair(Arc::new(data), Arc::new(hashes), cut, observer)
+        };
+        let cursor = writer.write(work, store).await?;
+        let damage = Damage { gaps: cursor.gaps().to_vec(), paths: writer.damaged_files(&cursor).await? };
+        // The target keeps its last round rather than follow a source that is falling apart.
+        if cursor.has_unlisted_gaps() {
+            let (count, first) = (damage.gaps.len(), damage.paths.first().map_or("", String::as_str));
+            let error =
+                anyhow!("the source cannot read more than {count} files, such as {first}; restore or remove them, and run `sync force`");
+            return Err(Permanent(error).into());
+        }
         side.try_update(&|session, volume| {
-            session.round.iter_mut().for_each(|round| (round.cursor, round.is_applied) = (None, true));
+            session.round.iter_mut().for_each(|round| (round.cursor, round.is_applied, round.damage) = (None, true, damage.clone()));
             session.count(tunnel.bytes.get());
             release(volume, WHOLE_VOLUME);
             Ok(())
@@ -198,8 +260,21 @@ impl Attempt {
     }
 }
 
+/// Takes a snapshot that only the target's operator deletes.
+async fn keep_state(side: &Side, base: &Point) -> Result<()> {
+    let (name, all) = (format!("{KEPT_PREFIX}{}", base.cut.0), side.cx.cluster.view().snapshots_of(&side.volume_id));
+    let others = all.ready().into_iter().filter(|record| record.name.starts_with(KEPT_PREFIX) && record.name != name).count();
+    ensure!(others < KEPT_MAX, "the target has {others} snapshots named {KEPT_PREFIX}*; delete some there");
+    let mut new = NewSnapshot::new(&name, "/", Origin::Restore);
+    new.description = "The target's files before a source that may have lost some replaced them".into();
+    snapshots::create(&side.cx, &side.name()?, new).await.map(drop).context("keep the target's files")
+}
+
 fn resumable<'a>(session: &'a Session, offer: &Offer) -> Option<&'a Round> {
-    session.round.as_ref().filter(|round| round.snapshot.id == offer.snapshot.id && !round.is_abandoned)
+    session
+        .round
+        .as_ref()
+        .filter(|round| (&round.snapshot.id, round.compares) == (&offer.snapshot.id, offer.compares) && !round.is_abandoned)
 }
 
 /// The target's own snapshots can be taken only between rounds, so a round lets them go first.

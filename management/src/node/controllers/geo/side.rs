@@ -1,5 +1,6 @@
 //! Reads and changes this cluster's record of a session.
 
+use super::base;
 use crate::address::is_wildcard;
 use crate::geo::{Point, Position, Role, Session, geo_key};
 use crate::node::context::failure::is_permanent;
@@ -8,7 +9,7 @@ use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::snapshots;
 use crate::node::security::Keys;
 use crate::records::{ClusterView, VolumeRecord, confinement_key, credential_key, volume_key};
-use crate::snapshot::{NewSnapshot, Origin, SnapshotRecord, SnapshotState};
+use crate::snapshot::{NewSnapshot, Origin, SnapshotState};
 use anyhow::{Context as _, Error, Result, bail, ensure};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_volume::record::GeoState;
@@ -126,9 +127,10 @@ impl Side {
     }
 
     pub fn position(&self, session: &Session) -> Position {
-        let Session { role, term, attempt, .. } = *session;
+        let Session { role, term, attempt, is_incomplete, .. } = *session;
         let servers = self.servers().into_iter().filter(|address| !is_wildcard(address)).collect();
-        Position { volume_id: self.volume_id.clone(), role, term, base: session.base_id(), attempt, servers }
+        let (volume_id, base, damaged) = (self.volume_id.clone(), session.base_id(), session.damage.paths.clone());
+        Position { volume_id, role, term, base, attempt, servers, can_compare: true, is_incomplete, damaged }
     }
 
     /// The addresses of this cluster, with this server's first.
@@ -143,16 +145,14 @@ impl Side {
     pub async fn take_snapshot(&self, point: &Point) -> Result<Point> {
         let mut new = NewSnapshot::new(&point.name, "/", Origin::Geo);
         (new.id, new.created) = (point.id.clone(), point.id.as_ref().map(|_| point.time.cast_signed()));
-        let SnapshotRecord { name, cut, id, created, .. } =
-            snapshots::create(&self.cx, &self.name()?, new).await.context("take a snapshot")?;
-        Ok(Point { name, cut, id: Some(id), time: created.cast_unsigned() })
+        snapshots::create(&self.cx, &self.name()?, new).await.map(base::point).context("take a snapshot")
     }
 
     /// Deletes the snapshots that the session has taken and no longer names.
     pub async fn delete_unused_snapshots(&self, view: &ClusterView) -> Result<()> {
         let (session, all) = (self.session(view)?, view.snapshots_of(&self.volume_id));
         // Without its base the record is older than the bricks, as after a restore of the store.
-        if session.base.as_ref().is_some_and(|base| all.get(base.cut).is_none_or(|record| record.state != SnapshotState::Ready)) {
+        if base::is_lost(self, view, session.base.as_ref()) {
             return Ok(());
         }
         let ours =

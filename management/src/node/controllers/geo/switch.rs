@@ -2,7 +2,7 @@
 
 use super::clients::{Reader, Writer};
 use super::side::Side;
-use crate::geo::{Role, Round, Session};
+use crate::geo::{Point, Role, Round, Session};
 use crate::node::context::claims::check_no_jobs;
 use crate::node::context::is_rebalancing;
 use crate::node::controllers::snapshots;
@@ -14,7 +14,7 @@ use brickraft_volume::apply::{WHOLE_VOLUME, release};
 async fn settle(side: &Side, differs: bool, edit: &dyn Fn(&mut Session)) -> Result<()> {
     if differs {
         let (writer, session) = Writer::claim(side, &|_| {}).await?;
-        writer.undo(&session).await?;
+        writer.undo(side, &session).await?;
     }
     side.try_update(&|session, volume| {
         release(volume, WHOLE_VOLUME);
@@ -53,6 +53,12 @@ pub async fn resync(side: &Side) -> Result<()> {
         let mut new = NewSnapshot::new(name, "/", Origin::Restore);
         new.description = "Changes that geo-replication had not sent when its target was promoted".into();
         snapshots::create(&side.cx, &volume, new).await.context("keep the unsent changes")?;
+    }
+    if super::base::is_lost(side, &view, Some(base)) {
+        // The volume cannot return to it, so the first round compares.
+        let base = Some(Point { id: None, ..side.take_snapshot(&Round::new(None, 0).snapshot).await? });
+        return settle(side, false, &|session| (session.role, session.base, session.is_incomplete) = (Role::Target, base.clone(), true))
+            .await;
     }
     if Reader::new(side).await?.has_changed(base.cut).await? {
         return settle(side, true, &|session| session.role = Role::Target).await;

@@ -24,14 +24,26 @@ const ANSWERS_BYTES_MAX: usize = HEAD_BYTES_MAX / 2;
 type Batch = (Vec<u8>, blocking::Sender<Vec<u8>>);
 
 /// The applier's end. Its calls fail once the [`Tunnel`] is dropped.
-pub struct RemoteSource(mpsc::UnboundedSender<Batch>);
+pub struct RemoteSource {
+    batches: mpsc::UnboundedSender<Batch>,
+    /// In a comparing round: whether reads are to be hashed. It precedes each batch.
+    hashes: Option<bool>,
+}
+
+impl RemoteSource {
+    /// The two ends of a comparing round: for data, and for hashes.
+    pub fn split(self) -> [Self; 2] {
+        [false, true].map(|hashes| Self { batches: self.batches.clone(), hashes: Some(hashes) })
+    }
+}
 
 impl Source for RemoteSource {
     fn ask(&self, queries: &[Query]) -> Result<Vec<Answered>, Errno> {
         let mut answers = Vec::new();
         while let Some(batch) = queries[answers.len()..].chunks(QUERIES_MAX).next() {
             let (done, result) = blocking::channel();
-            self.0.send((postcard::to_allocvec(batch).expect("plain data"), done)).map_err(|_| Errno::ENOTCONN)?;
+            let encoded = postcard::to_extend(batch, Vec::from_iter(self.hashes.map(u8::from))).expect("plain data");
+            self.batches.send((encoded, done)).map_err(|_| Errno::ENOTCONN)?;
             let message = result.recv().map_err(|_| Errno::ENOTCONN)?;
             let mut rest = &message[..];
             for _ in batch {
@@ -59,7 +71,10 @@ pub struct Tunnel {
 impl Tunnel {
     pub fn new() -> (Self, RemoteSource) {
         let (batches, queue) = mpsc::unbounded_channel();
-        (Self { queue: Mutex::new(queue), sent: RefCell::default(), last: Cell::new(0), bytes: Cell::new(0) }, RemoteSource(batches))
+        (
+            Self { queue: Mutex::new(queue), sent: RefCell::default(), last: Cell::new(0), bytes: Cell::new(0) },
+            RemoteSource { batches, hashes: None },
+        )
     }
 
     pub fn deliver(&self, number: u64, answers: Vec<u8>) {

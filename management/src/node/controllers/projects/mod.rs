@@ -1,8 +1,9 @@
 //! Manages [projects](brickraft_vocabulary::project): the directories with a quota, and those to which clients are confined.
 //!
 //! The store's leader changes their records (`records`), labels their objects (`labelling`, `sessions`) and shares out their
-//! quotas (`ledger`). Each server sends it the usage of its primaries (`reports`).
+//! quotas (`ledger`). Each server sends it the usage of its primaries (`reports`). Removed quotas are kept for restores (`former_quotas`).
 
+pub mod former_quotas;
 pub mod labelling;
 mod ledger;
 pub mod records;

@@ -1,5 +1,6 @@
 //! Creates and changes the records of projects.
 
+use super::former_quotas;
 use super::sessions::{JOBS_MAX, Sessions};
 use crate::node::context::{BATCH_MAX, Change, Context, Expect, PEER_ALIVE, check_not_replica};
 use crate::protocol::{Ask, AskError};
@@ -9,6 +10,7 @@ use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::{PROJECTS_MAX, Phase, Project, ProjectId, Projects};
+use brickraft_volume::maintenance::Maintenance;
 use brickraft_volume::path_error;
 use futures_util::future::join_all;
 use std::cell::RefCell;
@@ -46,6 +48,13 @@ pub struct Located {
 }
 
 impl Located {
+    /// Looks up a normalized path. `holder` is the directory of the project that is recorded there.
+    pub fn find(client: &Maintenance, path: String, holder: Option<Gfid>) -> Result<Self, Errno> {
+        let mut above = client.walk_path(&path)?;
+        let dir = above.pop().ok_or(Errno::EIO)?;
+        Ok(Self { path, dir, above, gone: holder.filter(|old| *old != dir && client.is_gone(*old)).map(ProjectId::of) })
+    }
+
     /// The project of what is created in it.
     pub fn project(&self, projects: &Projects) -> ProjectId {
         self.above.iter().chain([&self.dir]).rev().find_map(|dir| projects.on(*dir)).unwrap_or_default()
@@ -140,13 +149,17 @@ impl ProjectRecords {
             let view = cx.cluster.view();
             let (projects, mut keys, mut changes) = (view.projects_of(volume_id), Vec::new(), Vec::new());
             let level = view.volumes.values().find(|volume| volume.id == volume_id).map_or(FormatLevel::V3, VolumeRecord::format_level);
-            for (id, new) in plan(&projects)?.into_iter().filter(|(id, new)| projects.get(*id) != new.as_ref()).take(BATCH_MAX) {
+            for (id, new) in plan(&projects)?.into_iter().filter(|(id, new)| projects.get(*id) != new.as_ref()).take(BATCH_MAX / 2) {
                 let key = project_key(volume_id, id);
+                changes.extend(former_quotas::record(&view, volume_id, projects.get(id), new.as_ref()));
                 changes.push(new.map_or(Change::Delete(key.clone()), |new| Change::put(key.clone(), &encoding::at_level(level, &new))));
                 keys.push((view.revision(&key), key));
             }
             if keys.is_empty() {
                 return Ok(());
+            }
+            if changes.len() > keys.len() {
+                changes.extend(former_quotas::obsolete(cx, &view, volume_id).await?);
             }
             // A view that is still in use has to be copied for the change.
             drop((view, projects));
@@ -163,13 +176,7 @@ impl ProjectRecords {
         let projects = cx.cluster.view().projects_of(&volume.id);
         let (holder, path) = (projects.at(path).and_then(|id| projects.get(id)).map(|project| project.dir), path.to_owned());
         drop(projects);
-        self.sessions
-            .with_client(cx, volume, move |client, _| {
-                let mut above = client.walk_path(&path)?;
-                let dir = above.pop().ok_or(Errno::EIO)?;
-                Ok(Located { path, dir, above, gone: holder.filter(|old| *old != dir && client.is_gone(*old)).map(ProjectId::of) })
-            })
-            .await
+        self.sessions.with_client(cx, volume, move |client, _| Located::find(client, path, holder)).await
     }
 
     /// Makes a directory a project, and waits a while for its labels. Returns its gfid, and whether they are complete.

@@ -6,6 +6,7 @@
 use super::{Transaction, conflicts, cursor_key, has_claim, held_safety, reader_name, target};
 use crate::node::context::failure::is_permanent;
 use crate::node::context::{Change, PEER_ALIVE, TRIES_MAX, unchanged};
+use crate::node::controllers::projects::former_quotas;
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::snapshots::{create, find, hold};
 use crate::node::controllers::threads::Assignment;
@@ -25,16 +26,22 @@ use brickraft_volume::network::Network;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The state in which a job ends, and why if it gives up by itself.
+/// The state in which a job ends, and what the operator has to know.
 type Ending = (JobState, Option<String>);
 
 /// The thread of the job with this id.
 pub fn run(network: Box<dyn Network>, assignment: &Assignment<JobState>, id: String) {
     let Some(state) = assignment.job() else { return };
-    let mut attempt = Attempt { assignment, id, state, session: None };
+    let mut attempt = Attempt { assignment, id, state, session: None, damaged: Vec::new() };
     let Some(failure) = attempt.run(network).err().filter(|_| attempt.go_on()) else { return };
     let error = format!("{failure:#}");
     let _ = attempt.update(|view, mut job, transaction| {
+        if gives_up(&job, &failure) {
+            tracing::warn!("{job} has failed, and is being undone: {error}");
+            (job.state, job.error, job.reason) = (JobState::Cancelling, None, Some(error.clone()));
+            transaction.put_job(view, &job);
+            return Ok(());
+        }
         job.is_error_permanent = is_permanent(&failure);
         if job.error.replace(error.clone()).as_ref() != Some(&error) {
             tracing::warn!("{job} is interrupted; will retry: {error}");
@@ -43,6 +50,17 @@ pub fn run(network: Box<dyn Network>, assignment: &Assignment<JobState>, id: Str
         Ok(())
     });
     thread::sleep(PEER_ALIVE);
+}
+
+/// A restore that cannot end would keep its users out, and a clone that does not fit would keep the last free space.
+fn gives_up(job: &Job, failure: &Error) -> bool {
+    let is_repeated = job.error.as_ref() == Some(&format!("{failure:#}"));
+    job.state == JobState::Running
+        && match failure.downcast_ref() {
+            Some(ApplyError::Failed(_, Errno::ENOSPC)) => job.kind == JobKind::Clone,
+            Some(ApplyError::Failed(_, Errno::EEXIST)) => is_repeated,
+            _ => is_repeated && is_permanent(failure),
+        }
 }
 
 /// Adds what to do if a restore has filled the disk. Its files cannot be deleted meanwhile.
@@ -63,6 +81,8 @@ struct Attempt<'a> {
     state: JobState,
     /// The applier's session, once that has the claim.
     session: Option<u64>,
+    /// See [`Job::damaged`].
+    damaged: Vec<String>,
 }
 
 impl Observer for Attempt<'_> {
@@ -124,7 +144,8 @@ impl Attempt<'_> {
             _ if job.creates_volume() => self.clone_volume(applier, &view, job, snapshot)?,
             _ => self.clone_directory(applier, job, snapshot)?,
         };
-        self.update(|view, job, transaction| {
+        self.update(|view, mut job, transaction| {
+            job.damaged.clone_from(&self.damaged);
             transaction.finish(view, job, ending.clone());
             Ok(())
         })?;
@@ -132,10 +153,29 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    fn cursor(&self, job: &Job) -> Result<Cursor> {
+    /// The ending after a plan was carried out as far as its snapshot could be read.
+    fn ending(&mut self, state: JobState, applier: &Applier, cursor: &Cursor) -> Ending {
+        self.damaged = applier.damaged_files(cursor);
+        let more = if cursor.has_unlisted_gaps() { ", and more that the log of the store's leader names" } else { "" };
+        let error = format!("parts of these files have no good copy in the snapshot, and were skipped: {}{more}", self.damaged.join(", "));
+        (state, (!self.damaged.is_empty()).then_some(error))
+    }
+
+    /// The stored position of a clone. One that has none must have room first.
+    fn start_of_clone(&mut self, applier: &Applier, job: &Job, source: &Arc<dyn Source>, plan: Plan) -> Result<Cursor> {
+        let cursor = self.stored_cursor(job)?;
+        if cursor.is_none() && self.state == JobState::Running {
+            applier.check_room(source.clone(), plan, self)?;
+            // Later attempts would count what this one has copied twice.
+            self.checkpoint(&Cursor::default()).map_err(ApplyError::Checkpoint)?;
+        }
+        Ok(cursor.unwrap_or_default())
+    }
+
+    fn stored_cursor(&self, job: &Job) -> Result<Option<Cursor>> {
         let request = RangeRequest { key: cursor_key(job).into(), ..RangeRequest::default() };
         let stored = self.assignment.call(async move |cluster| cluster.range(&request).await)?;
-        stored.first().map_or_else(|| Ok(Cursor::default()), |kv| serde_json::from_slice(&kv.value).context("read the job's position"))
+        stored.first().map(|kv| serde_json::from_slice(&kv.value).context("read the job's position")).transpose()
     }
 
     fn restore(&mut self, applier: &mut Applier, view: &ClusterView, job: &Job, snapshot: &SnapshotRecord) -> Result<Ending> {
@@ -150,7 +190,7 @@ impl Attempt<'_> {
         }
         if self.state == JobState::Cancelling {
             let undone = taken.map(|safety| applier.undo(safety.cut, &[&safety.projects[..], &snapshot.projects].concat(), self));
-            return Ok(undone.transpose().map(|_| (JobState::Cancelled, None))?);
+            return Ok(self.ending(JobState::Cancelled, applier, &undone.transpose()?.unwrap_or_default()));
         }
         // The operator has confirmed a path, and the snapshot follows its directory.
         if taken.is_none() && snapshot.path != "/" {
@@ -172,7 +212,10 @@ impl Attempt<'_> {
             // A snapshot can appear after its request has failed, so it gets its hold only now.
             None => self.assignment.call_with(async move |cx| hold(&cx, &volume, &create(&cx, &volume, new).await?.name, &holder).await)?,
         };
-        let mut relabelled = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), self.cursor(job)?, self)?.relabelled;
+        confine(applier, view, job, snapshot, safety.projects.iter().copied())?;
+        let start = self.stored_cursor(job)?.unwrap_or_default();
+        let cursor = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), start, self)?;
+        let mut relabelled = cursor.relabelled.clone();
         // A deleted directory can come back from a time before it was a project.
         let projects = view.projects_of(&job.target_id);
         let dirs = Vec::from_iter(projects.iter().filter(|(id, _)| projects.ancestry(*id).any(|above| above == job.project)));
@@ -180,7 +223,9 @@ impl Attempt<'_> {
         for ((id, _), answer) in dirs.into_iter().zip(applier.client().ask(&queries)?) {
             relabelled.extend(matches!(if_any(answer)?, Some((Answer::Object(dir), _)) if dir.label.project != id).then_some(id));
         }
-        self.label(job, move |all| relabelled.iter().filter_map(|id| all.get(*id).cloned()).collect())
+        self.label(job, move |all| relabelled.iter().filter_map(|id| all.get(*id).cloned()).collect())?;
+        former_quotas::reinstate(self.assignment, &applier.client(), &job.target_id, snapshot.cut..safety.cut)?;
+        Ok(self.ending(JobState::Done, applier, &cursor))
     }
 
     /// Without the safety snapshot, what the restore replaces need not be kept.
@@ -189,36 +234,43 @@ impl Attempt<'_> {
         let all = view.projects_of(&job.target_id);
         let nested = BTreeSet::from_iter(all.iter().map(|(id, _)| id).filter(|id| all.ancestry(*id).any(|above| above == job.project)));
         let covered = nested.iter().chain(&snapshot.projects).copied().filter(|_| job.project != ProjectId::ROOT);
-        applier.undo(snapshot.cut, &Vec::from_iter(covered), self)?;
+        let covered = Vec::from_iter(covered);
+        confine(applier, view, job, snapshot, nested.iter().copied())?;
+        let cursor = applier.undo(snapshot.cut, &covered, self)?;
         // No cursor has recorded the labels that interrupted attempts have changed.
-        self.label(job, move |all| nested.iter().filter_map(|id| all.get(*id).cloned()).collect())
+        self.label(job, move |all| nested.iter().filter_map(|id| all.get(*id).cloned()).collect())?;
+        Ok(self.ending(JobState::Done, applier, &cursor))
     }
 
     /// The new volume gets the source's present quotas.
     fn clone_volume(&mut self, applier: &mut Applier, view: &ClusterView, job: &Job, snapshot: &SnapshotRecord) -> Result<Ending> {
-        applier.apply(self.source(applier, job, snapshot)?, Plan::replicate(None, snapshot.cut), self.cursor(job)?, self)?;
+        let (source, plan) = (self.source(applier, job, snapshot)?, Plan::replicate(None, snapshot.cut));
+        let start = self.start_of_clone(applier, job, &source, plan)?;
+        let cursor = applier.apply(source, plan, start, self)?;
         let all = view.volumes.get(&job.volume).map(|source| view.projects_of(&source.id)).unwrap_or_default();
         let limited = all.iter().map(|(_, project)| project).filter(|project| project.limits().is_some());
         let present: Vec<Project> = limited.filter(|project| !applier.client().is_gone(project.dir)).cloned().collect();
-        self.label(job, move |_| present.clone())
+        self.label(job, move |_| present.clone())?;
+        Ok(self.ending(JobState::Done, applier, &cursor))
     }
 
     fn clone_directory(&mut self, applier: &mut Applier, job: &Job, snapshot: &SnapshotRecord) -> Result<Ending> {
         let plan = Plan::clone_directory(snapshot.cut, snapshot.dir, u128::from_str_radix(&job.id, 16)?, job.project);
         let (parent, name) = split_source(&job.target).1.rsplit_once('/').context("the target is no directory")?;
-        let (source, cursor) = (self.source(applier, job, snapshot)?, self.cursor(job)?);
+        let source = self.source(applier, job, snapshot)?;
+        let cursor = self.start_of_clone(applier, job, &source, plan)?;
         if self.state == JobState::Cancelling && !(cursor.is_done() && applier.is_published(plan, job.dir, name)?) {
             // A copy that is partly removed would pass for a published one.
             self.checkpoint(&Cursor::default()).map_err(ApplyError::Checkpoint)?;
             applier.discard(source, plan, self)?;
-            return Ok((JobState::Cancelled, job.error.clone()));
+            return Ok((JobState::Cancelled, None));
         }
-        applier.apply(source, plan, cursor, self)?;
+        let cursor = applier.apply(source, plan, cursor, self)?;
         let published = applier.publish(plan, job.dir, name);
         // The parent is gone or the name is taken, which no retry changes.
         if let Err(e @ ApplyError::Failed(_, Errno::ENOENT | Errno::EEXIST)) = &published {
             self.update(|view, mut job, transaction| {
-                (job.state, job.error) = (JobState::Cancelling, Some(e.to_string()));
+                (job.state, job.reason) = (JobState::Cancelling, Some(e.to_string()));
                 transaction.put_job(view, &job);
                 Ok(())
             })?;
@@ -227,7 +279,8 @@ impl Attempt<'_> {
         // The parent may have got a quota meanwhile.
         let (above, used) = (applier.client().walk_path(parent).unwrap_or_default(), job.project);
         let project = move |all: &Projects| all.get(above.iter().rev().find_map(|dir| all.on(*dir)).filter(|id| *id != used)?).cloned();
-        self.label(job, move |all| project(all).into_iter().collect())
+        self.label(job, move |all| project(all).into_iter().collect())?;
+        Ok(self.ending(JobState::Done, applier, &cursor))
     }
 
     /// A client of the snapshot's volume, to which the options for mounts do not apply.
@@ -251,7 +304,7 @@ impl Attempt<'_> {
     }
 
     /// The last step: has the trees of these projects labelled again, since the applier's labels may be from before they existed.
-    fn label(&self, job: &Job, projects: impl Fn(&Projects) -> Vec<Project> + Send + 'static) -> Result<Ending> {
+    fn label(&self, job: &Job, projects: impl Fn(&Projects) -> Vec<Project> + Send + 'static) -> Result<()> {
         let (volume_id, edit) = (job.target_id.clone(), |old: Project| match ProjectId::of(old.dir) {
             id if id == ProjectId::ROOT || old.phase != Phase::Ready => (id, Some(old)),
             id => (id, Some(Project { phase: Phase::Labelling, ..old })),
@@ -259,6 +312,22 @@ impl Attempt<'_> {
         self.assignment.call_with(async move |cx| {
             ProjectRecords::default().edit(&cx, &volume_id, |all| Ok(projects(all).into_iter().map(edit).collect())).await
         })?;
-        Ok((JobState::Done, None))
+        Ok(())
     }
+}
+
+/// Keeps the restore of a directory within the projects that are `nested` in it now. It may itself bring back labels of dissolved ones.
+fn confine(
+    applier: &mut Applier,
+    view: &ClusterView,
+    job: &Job,
+    snapshot: &SnapshotRecord,
+    nested: impl Iterator<Item = ProjectId>,
+) -> Result<()> {
+    let all = view.projects_of(&job.target_id);
+    if job.project != ProjectId::ROOT {
+        let dissolved = snapshot.projects.iter().copied().filter(|id| all.get(*id).is_none());
+        applier.confine(job.project, nested.chain(dissolved).collect(), u128::from_str_radix(&job.id, 16)?);
+    }
+    Ok(())
 }

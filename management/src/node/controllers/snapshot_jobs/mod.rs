@@ -101,6 +101,8 @@ impl Transaction {
         }
         job.safety.iter().chain([&job.snapshot]).for_each(|name| self.set_hold(view, &job, name, false));
         job.safety.take_if(|name| find(view, &job.volume, name).is_err());
+        let reason = job.reason.clone().filter(|_| state == JobState::Cancelled);
+        let error = reason.into_iter().chain(error).reduce(|reason, error| format!("{reason}; {error}"));
         (job.state, job.error, job.is_error_permanent, job.finished) = (state, error, false, Some(clock_s()));
         (job.progress.percent, job.progress.left_s) = (None, None);
         job.restored = job.finished.filter(|_| (job.kind, state) == (JobKind::Restore, JobState::Done)).or(job.restored);

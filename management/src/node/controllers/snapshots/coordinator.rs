@@ -7,7 +7,7 @@ use super::groups::{Groups, Primary, primaries};
 use super::records::{self, current_view, in_state, put};
 use super::{plan, reconcile};
 use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER, Progress, TRIES_MAX, Worker, claims::is_receiving, started, unchanged};
-use crate::node::context::{Service, Subject};
+use crate::node::context::{Service, Subject, check_not_replica};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::protocol::ANSWER_TIMEOUT;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
@@ -18,7 +18,7 @@ use brickraft_driver::{now, since, task};
 use brickraft_management_protocol::internal::jobs::JobError;
 use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::level::FormatLevel;
-use brickraft_vocabulary::project::normalize;
+use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects, normalize};
 use brickraft_vocabulary::snapshot::Cut;
 use brickraft_vocabulary::wire::LEASE;
 use std::cell::{Cell, RefCell};
@@ -47,13 +47,15 @@ struct VolumeState {
     is_durable: Cell<bool>,
     /// While these stay the same, there is nothing to reconcile.
     settled: RefCell<Option<(Vec<Primary>, Arc<Snapshots>)>>,
+    /// The labels without a record that were met so far, and the projects that have been labelled again since.
+    relabelled: RefCell<(BTreeSet<ProjectId>, BTreeSet<ProjectId>)>,
 }
 
 impl VolumeState {
     fn new(cx: &Context, volume: &VolumeRecord) -> Rc<Self> {
         let service = cx.cluster.services().register("snapshots", Subject::Volume(volume.name.clone()));
-        let (queue, is_running, barrier, seeded, is_durable, settled) = Default::default();
-        Rc::new(Self { service, queue, is_running, barrier, seeded, is_durable, settled })
+        let (queue, is_running, barrier, seeded, is_durable, settled, relabelled) = Default::default();
+        Rc::new(Self { service, queue, is_running, barrier, seeded, is_durable, settled, relabelled })
     }
 }
 
@@ -205,6 +207,9 @@ impl VolumeTask {
         }
         state.is_durable.set(true);
         state.settled.replace((!agreement.is_trimming).then(|| (groups.primaries.clone(), view.snapshots_of(&self.id))));
+        if self.relabel(&groups, &agreement.unknown_labels).await? {
+            return Ok(true);
+        }
         let batch = self.plan(&groups, waiting, agreement.highest);
         if batch.is_empty() {
             return Ok(false);
@@ -232,6 +237,34 @@ impl VolumeTask {
             }
         }
         Ok(())
+    }
+
+    /// The snapshot of a directory would lack the objects whose labels have no record. So if the volume has such labels, each directory is
+    /// labelled again before its next snapshot. Returns whether that has changed records.
+    async fn relabel(&self, &Groups { cx, volume, .. }: &Groups<'_>, unknown: &BTreeSet<ProjectId>) -> Result<bool> {
+        if unknown.is_empty() || check_not_replica(volume).is_err() {
+            return Ok(false);
+        }
+        let due: BTreeSet<ProjectId> = {
+            let (met, done) = &mut *self.state.relabelled.borrow_mut();
+            if !unknown.is_subset(met) {
+                met.extend(unknown);
+                done.clear();
+            }
+            let dirs = Vec::from_iter(self.state.queue.borrow().iter().filter_map(|request| request.new.dir));
+            dirs.into_iter().map(ProjectId::of).filter(|id| *id != ProjectId::ROOT && !done.contains(id)).collect()
+        };
+        let restart = |id: &ProjectId, all: &Projects| {
+            all.get(*id).filter(|old| old.phase == Phase::Ready).map(|old| (*id, Some(Project { phase: Phase::Labelling, ..old.clone() })))
+        };
+        if due.is_empty() {
+            return Ok(false);
+        }
+        self.projects.edit(cx, &self.id, |all| Ok(due.iter().filter_map(|id| restart(id, all)).collect())).await?;
+        self.state.relabelled.borrow_mut().1.extend(&due);
+        let is_labelling = |view: &ClusterView, id| view.projects_of(&self.id).get(id).is_some_and(|it| it.phase == Phase::Labelling);
+        cx.cluster.wait_for(PEER_ANSWER, &|view| !due.iter().any(|id| is_labelling(view, *id))).await;
+        Ok(true)
     }
 
     /// Answers those of the first `waiting` requests that are done or refused, and returns the records for some of the others.

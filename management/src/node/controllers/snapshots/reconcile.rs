@@ -8,9 +8,10 @@ use crate::node::context::{BATCH_MAX, exists};
 use crate::snapshot::{SnapshotRecord, SnapshotState, Snapshots};
 use anyhow::{Result, ensure};
 use brickraft_server::{SnapshotCall, SnapshotReport};
+use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::snapshot::{Cut, MarkerState};
 use futures_util::future::join_all;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The state of each cut's most advanced marker.
 type Marks = BTreeMap<Cut, MarkerState>;
@@ -33,6 +34,8 @@ pub struct Agreement {
     pub highest: Cut,
     /// Deleted snapshots still have markers or records to remove.
     pub is_trimming: bool,
+    /// See [`SnapshotReport::unknown_labels`].
+    pub unknown_labels: BTreeSet<ProjectId>,
 }
 
 /// `None`: records were changed, and it has to run again. `must_sync`: an earlier run may have left changes that are not durable.
@@ -63,7 +66,8 @@ pub(super) async fn run(groups: &Groups<'_>, must_sync: bool) -> Result<Option<A
     let highest = marks.keys().next_back().copied().unwrap_or_default();
     marks.retain(|cut, state| *state == MarkerState::Deleted && (*cut != highest || snapshots.get(*cut).is_some()));
     forget(groups, marks.keys().copied().filter(|cut| is_trimmed(&reports, *cut)).collect()).await?;
-    Ok(Some(Agreement { highest, is_trimming: !marks.is_empty() }))
+    let unknown_labels = reports.into_iter().flat_map(|report| report.unknown_labels).collect();
+    Ok(Some(Agreement { highest, is_trimming: !marks.is_empty(), unknown_labels }))
 }
 
 /// Returns whether any record had to change.

@@ -48,6 +48,15 @@ pub(super) fn heals_snapshot(call: &HealCall) -> bool {
 }
 
 impl SnapshotView<'_> {
+    /// The labels of the group's objects that have no project's record, as after a restore of the store. [`ProjectId::ROOT`] among them
+    /// says that the objects are still being counted. It reads no disk.
+    #[must_use]
+    pub fn unknown_labels(&self) -> Vec<ProjectId> {
+        let (Some(config), totals) = (&self.cx.projects, &self.primary.guards.accounts.totals) else { return Vec::new() };
+        let used = totals.by_label.iter().filter(|(label, usage)| usage.objects > 0 && !label.is_snapshots()).map(|(label, _)| *label);
+        used.filter(|label| config.projects.resolve(*label) != *label).chain((!totals.is_counted).then_some(ProjectId::ROOT)).collect()
+    }
+
     /// The usage of each [`ProjectId::snapshots`] in the group's buckets, and whether all buckets are counted. It reads no disk.
     pub fn space(&mut self) -> (BTreeMap<ProjectId, Usage>, bool) {
         let (accounts, mut sums) = (&self.primary.guards.accounts, BTreeMap::new());

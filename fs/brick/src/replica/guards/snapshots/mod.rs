@@ -2,7 +2,7 @@
 //! before a request arrives here, and gets what it needs to know from a [`view`].
 //!
 //! - A new object is labelled with the newest cut, and keeps that.
-//! - A deleted file that has a version is *retired* instead of destroyed. Requests for it get `ENOENT`.
+//! - A deleted file that has a version is *retired* instead of destroyed, and cut to the size that snapshots show. Requests for it get `ENOENT`.
 //! - Writes leave a reserve on the disk, so that files and snapshots can still be deleted.
 
 mod index;
@@ -15,10 +15,11 @@ use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use crate::touches::{Touch, named_objects, touches};
 use brickraft_driver::mutation::SnapshotMutation;
-use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, TimeSpec, if_any};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, Reply, SetAttr, TimeSpec, if_any};
 use brickraft_vocabulary::project::XATTR_LABEL;
 use brickraft_vocabulary::snapshot::layout::{self, Version, is_hidden, is_hidden_name, is_marker};
-use brickraft_vocabulary::snapshot::{Cut, Label};
+use brickraft_vocabulary::snapshot::{Cut, Label, Object, record};
+use brickraft_vocabulary::stripe::XATTR_LAYOUT;
 use index::CutIndex;
 use markers::Markers;
 use reserve::Reserve;
@@ -157,18 +158,47 @@ impl Snapshots {
         if !self.is_active(cx) || SnapshotMutation::DestroyDeletedFile.is_on() {
             return false;
         }
-        let covering = read_label(cx, gfid)
-            .ok()
-            .and_then(|label| self.markers(cx).ok()?.newest_covering(label.project, Cut::LIVE).filter(|cut| label.born < *cut));
-        let Ok(cuts) = self.index.cuts(cx, gfid.bucket()) else { return true };
-        let may_have = |version: Version| {
+        self.newest_version(cx, gfid) != Ok(None) || cx.has_wrong_names(layout::past_dir(gfid.bucket()))
+    }
+
+    /// The newest snapshot that can have an object.
+    fn covering(&mut self, cx: &mut Cx, gfid: Gfid) -> Option<Cut> {
+        let label = read_label(cx, gfid).ok()?;
+        self.markers(cx).ok()?.newest_covering(label.project, Cut::LIVE).filter(|cut| label.born < *cut)
+    }
+
+    /// The newest version that an object has, or that this disk may have lost.
+    fn newest_version(&mut self, cx: &mut Cx, gfid: Gfid) -> Result<Option<Version>, Errno> {
+        let covering = self.covering(cx, gfid);
+        let cuts = self.index.cuts(cx, gfid.bucket())?;
+        let may_have = |version: &Version| {
             // Only a seal shows that this disk has not lost the version, which another copy would bring back.
             let is_sealed = |cx: &mut Cx| cx.store.seals().is_some() && !cx.lacks_seal(version.dir());
             cx.store.query(&version.find()) != Err(Errno::ENOENT)
                 || cx.has_wrong_names(version.dir())
                 || (covering == Some(version.cut) && cx.group.members.len() > 1 && !is_sealed(cx))
         };
-        cuts.iter().rev().map(|&cut| Version { gfid, cut }).any(may_have) || cx.has_wrong_names(layout::past_dir(gfid.bucket()))
+        Ok(cuts.iter().rev().map(|&cut| Version { gfid, cut }).find(may_have))
+    }
+
+    /// The length of what snapshots can read of a deleted file: its size in the newest one. `None` in any doubt.
+    fn needed_size(&mut self, cx: &mut Cx, gfid: Gfid) -> Option<u64> {
+        let covering = self.covering(cx, gfid);
+        let version = self.newest_version(cx, gfid).ok()?.filter(|version| Some(version.cut) >= covering)?;
+        let value = record::read(|query| cx.store.query(query), version.dir(), &layout::object_name(gfid)).ok()??;
+        let object: Object = postcard::from_bytes(&[&gfid.0[..], &value].concat()).ok()?;
+        // The size of a striped file's head has to fit its layout.
+        let is_plain = cx.store.query(&Fop::GetXattr { gfid, name: XATTR_LAYOUT.into() }) == Err(Errno::ENODATA);
+        (is_plain && object.attr.kind == FileKind::File && !cx.has_wrong_names(layout::past_dir(gfid.bucket()))).then_some(object.attr.size)
+    }
+
+    /// Frees what a file has gained since the last snapshot, once it is retired.
+    pub fn shorten_retired(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, gfid: Gfid) {
+        let size = self.needed_size(cx, gfid).and_then(|size| size.checked_next_multiple_of(layout::BLOCK_BYTES));
+        if cx.attr(gfid).is_ok_and(|attr| size.is_some_and(|size| size < attr.size)) {
+            // After an error it only keeps its space.
+            let _ = pipeline.replicate(cx, gfid, Fop::SetAttr { gfid, set: SetAttr { size, ..SetAttr::default() } });
+        }
     }
 }
 

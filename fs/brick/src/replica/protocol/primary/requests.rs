@@ -291,6 +291,8 @@ impl Primary {
                     // Otherwise it has another turn later. A bucket that still has versions may be about to arrive.
                     if cx.has_left(gfid) || retire(cx, &mut self.pipeline, gfid).is_err() {
                         self.grace_until.get_or_insert(cx.now.after(cx.timing.grace));
+                    } else {
+                        self.guards.snapshots.shorten_retired(cx, &mut self.pipeline, gfid);
                     }
                     return self.launch_prepared(cx, local);
                 }
