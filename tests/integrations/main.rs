@@ -5,6 +5,7 @@ mod concurrent;
 mod damage;
 mod kernels;
 mod library;
+mod life;
 #[path = "../support/mod.rs"]
 mod support;
 
