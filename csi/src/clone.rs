@@ -123,7 +123,7 @@ impl Cloner<'_> {
         }
         // A pod would read zeros in the gaps.
         if job.is_some_and(|job| !job.damaged.is_empty()) {
-            return Err(Status::data_loss(format!("the copy to {} is incomplete{why}; use another source", self.id.text)));
+            return Err(Status::unavailable(format!("the copy to {} is incomplete{why}; use another source", self.id.text)));
         }
         let bytes = self.quotas.provision(self.id, &(record.capacity.max(*sizes.start())..=*sizes.end()))?;
         // Until then, renames within the volume can fail, and a confined credential cannot mount it.

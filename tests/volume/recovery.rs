@@ -264,6 +264,52 @@ fn a_volume_survives_the_loss_of_its_records() {
 }
 
 #[test]
+fn quotas_and_schedules_come_back_from_the_bricks() {
+    let mut site = Site::with_volume();
+    let wait_for_copies = |site: &Site, text: &str| {
+        let has_copy =
+            |host: usize| fs::read_to_string(site.lab.hosts[host].path("/srv/brick/.brickraft/policies")).is_ok_and(|it| it.contains(text));
+        wait_for("the bricks have the policies", HEAL, || (0..2).all(has_copy).then_some(()));
+    };
+    let check = |site: &Site| {
+        site.says("WELL");
+        let all = site.sh(2, "brickraft volume snapshot schedule list; brickraft volume snapshot config rep");
+        assert!(all.contains("rep/team") && all.contains("snap-max-hard-limit : 77"), "{all}");
+        site.mounted("rep", |mnt| {
+            let is_refused =
+                |path| write_durably(&mnt.join(path), &vec![1; 6 << 20]).is_err_and(|e| e.kind() == std::io::ErrorKind::QuotaExceeded);
+            wait_for("the inner quota is enforced", HEAL, || is_refused("team/x/inner/large").then_some(()));
+            fs::remove_file(mnt.join("team/x/inner/large")).expect("remove");
+            assert!(!is_refused("team/large"), "the outer quota has its old limit");
+            fs::remove_file(mnt.join("team/large")).expect("remove");
+        });
+    };
+    site.mounted("rep", |mnt| fs::create_dir_all(mnt.join("team/x/inner")).expect("mkdir"));
+    site.sh(2, "brickraft volume quota rep enable && brickraft volume quota rep limit-usage /team 1MB");
+    wait_for_copies(&site, "/team");
+    let members = site.save_snapshot();
+    site.sh(2, "brickraft volume quota rep limit-usage /team 100MB && brickraft volume quota rep limit-usage /team/x/inner 1MB");
+    site.sh(
+        2,
+        "brickraft volume snapshot config rep snap-max-hard-limit 77 && brickraft volume snapshot schedule add y rep/team yearly --keep 2",
+    );
+    wait_for_copies(&site, "yearly");
+
+    site.restore_snapshot(&members);
+    site.says("brickraft volume recover rep");
+    assert!(site.follow("An old snapshot").contains("2 quotas, 1 snapshot schedules"));
+    check(&site);
+
+    site.kill(&ALL);
+    for host in ALL {
+        site.sh(host, "rm -r /var/lib/brickraft");
+        site.start(host);
+    }
+    site.follow("No store at all");
+    check(&site);
+}
+
+#[test]
 fn an_old_copy_never_overwrites_a_newer_one() {
     let mut site = Site::with_volume();
     site.restore_old_brick("second");

@@ -126,6 +126,10 @@ pub struct Offer {
     /// The target is to compare its live tree with `snapshot`. Without `from`, it may have data that the source has lost.
     #[serde(default)]
     pub compares: bool,
+    /// See [`brickraft_volume::apply::bucket_bytes_max`]. It comes with a first or comparing round, if all servers of the source can take
+    /// a spread target back.
+    #[serde(default)]
+    pub bucket_bytes_max: Option<u64>,
 }
 
 /// The state of an attempt that has not failed.

@@ -27,6 +27,30 @@ pub struct SnapshotConfig {
     pub hard_limit: Option<usize>,
     pub soft_percent: Option<usize>,
     pub auto_delete: Option<bool>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space_limit: Option<SpaceLimit>,
+}
+
+/// The space at which a directory's snapshots allow no further one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SpaceLimit {
+    #[default]
+    Off,
+    Bytes(u64),
+    /// Of the directory's quota.
+    Percent(u32),
+}
+
+impl SpaceLimit {
+    /// For a directory with this quota in bytes.
+    pub fn bytes(self, quota: Option<u64>) -> Option<u64> {
+        match self {
+            Self::Off => None,
+            Self::Bytes(bytes) => Some(bytes),
+            Self::Percent(percent) => (u128::from(quota?) * u128::from(percent) / 100).try_into().ok(),
+        }
+    }
 }
 
 impl SnapshotConfig {
@@ -36,6 +60,7 @@ impl SnapshotConfig {
             hard_limit: self.hard_limit.or(other.hard_limit),
             soft_percent: self.soft_percent.or(other.soft_percent),
             auto_delete: self.auto_delete.or(other.auto_delete),
+            space_limit: self.space_limit.or(other.space_limit),
         }
     }
 }
@@ -47,6 +72,8 @@ pub struct Limits {
     pub soft_percent: usize,
     /// A `create` above the soft limit deletes the oldest snapshot.
     pub auto_delete: bool,
+    #[serde(default)]
+    pub space_limit: SpaceLimit,
 }
 
 impl Limits {
@@ -57,6 +84,7 @@ impl Limits {
             hard_limit: own.hard_limit.into_iter().chain(cluster.hard_limit).min().unwrap_or(SCOPE_SNAPSHOTS_MAX),
             soft_percent: own.or(cluster).soft_percent.unwrap_or(90),
             auto_delete: own.or(cluster).auto_delete.unwrap_or(false),
+            space_limit: own.or(cluster).space_limit.unwrap_or_default(),
         }
     }
 
@@ -140,6 +168,23 @@ pub enum PolicyRequest {
         bricks: Vec<u64>,
         with_scopes: bool,
     },
+    /// Between servers, about a brick's copy of its volume's quotas, schedules and settings. Servers before 0.5.0 refuse it.
+    BrickPolicies {
+        path: String,
+        volume_id: String,
+        call: PolicyCall,
+    },
+}
+
+/// See [`PolicyRequest::BrickPolicies`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PolicyCall {
+    /// 0 without an intact copy.
+    Generation,
+    Read,
+    /// Refused unless its generation is higher.
+    Write(String),
 }
 
 impl PolicyRequest {

@@ -13,6 +13,7 @@ use super::controllers::history::Recorder;
 use super::controllers::keeper;
 use super::controllers::maintenance::Maintainer;
 use super::controllers::mover::Rebalancer;
+use super::controllers::policy_copies::PolicyCopier;
 use super::controllers::projects::ProjectSupervisor;
 use super::controllers::projects::labelling::Labeller;
 use super::controllers::projects::reports::Ledgers;
@@ -63,7 +64,7 @@ pub struct Admin {
     pub(super) ledgers: Rc<Ledgers>,
     acceptor: Acceptor,
     commands: Commands,
-    _jobs: [Guard; 10],
+    _jobs: [Guard; 11],
 }
 
 impl Parts {
@@ -106,6 +107,7 @@ impl Admin {
             task::spawn(snapshots.clone().run(cluster.services())).guard(),
             task::spawn(JobRunner(cx.clone(), BTreeMap::new()).run_watching(cluster.services(), Some(cluster.changes()))).guard(),
             task::spawn(Replacer::new(cx.clone()).run(cluster.services())).guard(),
+            task::spawn(PolicyCopier::new(cx.clone()).run(cluster.services())).guard(),
             task::spawn(SpareCheck(cx.clone()).run(cluster.services())).guard(),
             task::spawn(Scheduler::new(cx.clone(), snapshots.clone()).run(cluster.services())).guard(),
             task::spawn(OpenPortWarning(cx.clone(), keys.clone()).run(cluster.services())).guard(),

@@ -14,6 +14,7 @@ use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, Errno, FileKind, Fop, Fo
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use std::cell::Cell;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -27,6 +28,8 @@ const HUNG_POLL: Duration = os::ms(50);
 thread_local! {
     /// The host on which a heal has last changed a brick.
     pub static HEALED: watch::Sender<os::Host> = watch::Sender::new(os::Host(0));
+    /// New disks are so small that a target on them has to spread its files.
+    pub static ARE_SMALL: Cell<bool> = const { Cell::new(false) };
 }
 
 /// What is on a disk, and how it behaves.
@@ -34,6 +37,7 @@ thread_local! {
 pub struct State {
     pub store: SimStore,
     pub label: Option<Label>,
+    pub policies: Option<String>,
     /// It has noted that its volume has several groups.
     pub distributed: bool,
     pub speed: Speed,
@@ -63,8 +67,20 @@ impl BrickDisk {
         let mut store = SimStore::new(meta);
         store.set_jitter(Some(random(0..u64::MAX)));
         store.set_cold(*pick(&[0, 0, 5, 30]));
-        let state =
-            State { store, label: None, distributed: false, speed: Speed::Normal, failing: false, failed: false, due: None, waiting: None };
+        if ARE_SMALL.get() {
+            store.set_blocks(1 << 15);
+        }
+        let state = State {
+            store,
+            label: None,
+            policies: None,
+            distributed: false,
+            speed: Speed::Normal,
+            failing: false,
+            failed: false,
+            due: None,
+            waiting: None,
+        };
         Self { state: Arc::new(Mutex::new(state)), writes }
     }
 

@@ -124,6 +124,15 @@ impl platform::Disks for Disks {
         Ok(())
     }
 
+    fn read_policies(&self, path: &Path) -> Option<String> {
+        self.access(path).ok()?.state().policies.clone()
+    }
+
+    fn write_policies(&self, path: &Path, copy: &str) -> Result<()> {
+        self.access(path)?.state().policies = Some(copy.to_owned());
+        Ok(())
+    }
+
     fn write_share(&self, brick: &BrickRecord, view: &ClusterView) -> Result<()> {
         self.access(Path::new(&brick.path))?.state().distributed |=
             view.volumes.get(&brick.volume).is_some_and(|volume| !volume.is_plain());

@@ -20,6 +20,7 @@ NOT_REACHED = {
     *["orphans/", "limbo/", "swept/", "lost/", "held/", "changes"],  # only during or after a recovery, or while a file is open
     "trusted.brickraft.damaged",  # only where no copy is good
     *["trusted.brickraft.sum", "trusted.brickraft.patrol", "trusted.brickraft.positions", "trusted.brickraft.errors"],  # written in the background
+    "policies",  # written in the background, and only with quotas or schedules
     "overflow/",  # needs a far/ of 32 MiB
 }
 

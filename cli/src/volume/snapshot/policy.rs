@@ -6,12 +6,12 @@ use crate::mistyped::did_you_mean;
 use crate::print::table;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickraft_fs::project::split_source;
-use brickraft_management::snapshot_policy::{ConfigReport, PolicyRequest, Schedule, SnapshotConfig, VolumeLimits};
+use brickraft_management::snapshot_policy::{ConfigReport, PolicyRequest, Schedule, SnapshotConfig, SpaceLimit, VolumeLimits};
 use clap::Subcommand;
 
-pub(super) const CONFIG_USAGE: &str =
-    "brickraft volume snapshot config [VOL] [snap-max-hard-limit COUNT] [snap-max-soft-limit PERCENT] [auto-delete enable|disable]";
-const OPTIONS: [&str; 4] = ["snap-max-hard-limit", "snap-max-soft-limit", "auto-delete", "activate-on-create"];
+pub(super) const CONFIG_USAGE: &str = "brickraft volume snapshot config [VOL] [snap-max-hard-limit COUNT] [snap-max-soft-limit PERCENT] [auto-delete enable|disable] \
+     [snap-max-space SIZE|PERCENT|off]";
+const OPTIONS: [&str; 5] = ["snap-max-hard-limit", "snap-max-soft-limit", "snap-max-space", "auto-delete", "activate-on-create"];
 
 fn config_words(words: &[String]) -> Result<(Option<String>, SnapshotConfig)> {
     let volume = words.first().filter(|first| !OPTIONS.contains(&first.as_str()) && words.len() % 2 == 1);
@@ -27,12 +27,23 @@ fn config_words(words: &[String]) -> Result<(Option<String>, SnapshotConfig)> {
         match option.as_str() {
             "snap-max-hard-limit" => set.hard_limit = Some(number(value)?),
             "snap-max-soft-limit" => set.soft_percent = Some(number(value.trim_end_matches('%'))?),
+            "snap-max-space" => set.space_limit = Some(space_limit(value)?),
             "auto-delete" => set.auto_delete = Some(switch()?),
             "activate-on-create" => ensure!(switch()?, "{option} {value}: {ALWAYS_ACTIVE}"),
             _ => bail!("{option}: unknown option{}; usage: {CONFIG_USAGE}", did_you_mean(option, OPTIONS)),
         }
     }
     Ok((volume.cloned(), set))
+}
+
+fn space_limit(value: &str) -> Result<SpaceLimit> {
+    let limit = match value.strip_suffix('%') {
+        Some(number) => number.trim().parse().ok().filter(|percent| *percent > 0).map(SpaceLimit::Percent),
+        None if value.eq_ignore_ascii_case("off") => Some(SpaceLimit::Off),
+        // A small number is more likely meant as a percentage.
+        None => crate::size::parse(value).filter(|bytes| *bytes >= 1 << 20).map(SpaceLimit::Bytes),
+    };
+    limit.with_context(|| format!("snap-max-space must be a size of at least 1MB, a share of the quota such as 50%, or off, not {value:?}"))
 }
 
 pub(super) fn config(c: &Context_, words: &[String]) -> Result<()> {
@@ -45,21 +56,28 @@ pub(super) fn config(c: &Context_, words: &[String]) -> Result<()> {
 
 fn config_text(ConfigReport { cluster, volumes }: &ConfigReport) -> String {
     let switch = |is_on| if is_on { "enable" } else { "disable" };
+    let space = |limit| match limit {
+        SpaceLimit::Off => String::new(),
+        SpaceLimit::Bytes(bytes) => format!("snap-max-space : {bytes}\n"),
+        SpaceLimit::Percent(percent) => format!("snap-max-space : {percent}%\n"),
+    };
     let volume = |VolumeLimits { volume, limits }: &VolumeLimits| {
         format!(
-            "\nVolume : {volume}\nEffective snap-max-hard-limit : {}\nEffective snap-max-soft-limit : {} ({}%)\nauto-delete : {}\n",
+            "\nVolume : {volume}\nEffective snap-max-hard-limit : {}\nEffective snap-max-soft-limit : {} ({}%)\nauto-delete : {}\n{}",
             limits.hard_limit,
             limits.soft_limit(),
             limits.soft_percent,
-            switch(limits.auto_delete)
+            switch(limits.auto_delete),
+            space(limits.space_limit)
         )
     };
     format!(
         "Snapshot System Configuration:\nsnap-max-hard-limit : {}\nsnap-max-soft-limit : {}%\nauto-delete : {}\n\
-         activate-on-create : enable\n\nSnapshot Volume Configuration:\n{}",
+         activate-on-create : enable\n{}\nSnapshot Volume Configuration:\n{}",
         cluster.hard_limit,
         cluster.soft_percent,
         switch(cluster.auto_delete),
+        space(cluster.space_limit),
         volumes.iter().map(volume).collect::<String>()
     )
 }

@@ -43,9 +43,11 @@ pub enum SnapshotCall {
     Forget(Vec<Cut>),
     /// Makes all earlier changes durable.
     Sync,
+    /// Reports the space that only snapshots have. Servers before 0.5.0 refuse it.
+    Space,
 }
 
-/// The answer to a [`SnapshotCall`]. Only `List` fills the lists.
+/// The answer to a [`SnapshotCall`]. `Space` fills its own list, and `List` the others.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SnapshotReport {
@@ -60,6 +62,12 @@ pub struct SnapshotReport {
     /// See [`brickraft_brick::replica::SnapshotView::unknown_labels`].
     #[serde(default)]
     pub unknown_labels: Vec<ProjectId>,
+    /// The snapshots that mounts have [pinned](brickraft_vocabulary::snapshot::query::Query::Pin) here, sorted.
+    #[serde(default)]
+    pub pinned: Vec<Cut>,
+    /// The bytes that are charged to each [`ProjectId::snapshots`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub space: Vec<(ProjectId, u64)>,
 }
 
 impl SnapshotReport {
@@ -102,6 +110,7 @@ impl BrickServer {
         let mut report = SnapshotReport { primary: job.as_ref().map_or((0, 0), |job| job.tenure.primary), ..SnapshotReport::default() };
         if let (SnapshotCall::List(_), Ok(job)) = (&call, &job) {
             report.unknown_labels = job.view(|view| Ok(view.unknown_labels()))?;
+            report.pinned = self.snapshots.pins.current();
         }
         match (call, job) {
             (SnapshotCall::Release { barrier }, _) => self.release_barrier(barrier),
@@ -133,6 +142,10 @@ impl BrickServer {
                 except(Errno::ENOSPC, markers::add(&job, &blank, MarkerState::Deleted).await)?;
             }
             (SnapshotCall::Forget(cuts), Ok(job)) => markers::forget(&job, &cuts.into_iter().collect()).await?,
+            (SnapshotCall::Space, Ok(job)) => {
+                let (usage, _) = job.view(|view| Ok(view.space()))?;
+                report.space = usage.into_iter().map(|(id, usage)| (id, usage.bytes.max(0).unsigned_abs())).collect();
+            }
             (SnapshotCall::Sync, _) if SnapshotMutation::SkipSnapshotSync.is_on() => {}
             (SnapshotCall::Sync, _) => self.sync_all(epoch).await?,
         }

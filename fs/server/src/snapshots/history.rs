@@ -48,10 +48,20 @@ impl History<'_> {
         value.map(|value| decode(&[&self.gfid.0[..], &value].concat())).transpose()
     }
 
+    /// The cuts `within` a range at which it may have a version, oldest first.
+    async fn candidates(&self, within: Range<Cut>) -> Res<Vec<Cut>> {
+        let (cuts, name) = (self.job.cuts(self.gfid.bucket(), within).await?, object_name(self.gfid));
+        self.job.unless_lacking(cuts, |view, cut| view.lacks_name(self.version(*cut).dir(), &name))
+    }
+
     /// The versions `within` a range, oldest first.
     pub async fn records(&self, within: Range<Cut>) -> Res<Vec<(Version, Object)>> {
+        self.records_at(self.candidates(within).await?).await
+    }
+
+    async fn records_at(&self, cuts: Vec<Cut>) -> Res<Vec<(Version, Object)>> {
         let mut all = Vec::new();
-        for cut in self.job.cuts(self.gfid.bucket(), within).await? {
+        for cut in cuts {
             all.extend(self.record(cut).await?.map(|object| (self.version(cut), object)));
         }
         Ok(all)
@@ -111,7 +121,7 @@ impl History<'_> {
 
     pub async fn at(&self, cut: Cut) -> Res<Object> {
         let object = 'found: {
-            for later in self.job.cuts(self.gfid.bucket(), cut..Cut::LIVE).await? {
+            for later in self.candidates(cut..Cut::LIVE).await? {
                 if let Some(object) = self.record(later).await? {
                     break 'found object;
                 }
@@ -131,24 +141,40 @@ pub(super) struct Names<'a> {
 
 impl<'a> Names<'a> {
     pub async fn open(history: History<'a>, cut: Cut) -> Res<Self> {
-        let History { job, gfid } = history;
+        Self::with_versions(history, cut, history.candidates(cut..Cut::LIVE).await?).await
+    }
+
+    /// What one name stood for. It reads only the versions that may have it.
+    pub async fn look_up(history: History<'a>, cut: Cut, name: &Bytes) -> Res<Option<Target>> {
+        let (later, part) = (history.candidates(cut..Cut::LIVE).await?, history.version(cut).name(Part::Names));
+        let later = history.job.unless_lacking(later, |view, cut| {
+            let version = history.version(*cut);
+            view.lacks_name(version.dir(), &part) || view.lacks_name(version.names_dir(), name)
+        })?;
+        Ok(Self::with_versions(history, cut, later).await?.resolve(name).await?.0)
+    }
+
+    async fn with_versions(history: History<'a>, cut: Cut, later: Vec<Cut>) -> Res<Self> {
+        let (History { job, gfid }, mut sources) = (history, Vec::new());
         // A restore creates a directory again under its old gfid. Its names are not those of the earlier one.
-        let versions = Vec::from_iter(history.records(cut..Cut::LIVE).await?.into_iter().filter(|(_, object)| object.label.born < cut));
-        // A directory of names need not exist. Only a lookup notices that the disk has lost it.
-        for (version, _) in &versions {
-            job.find(version.dir(), version.name(Part::Names)).await?;
+        for (version, _) in history.records_at(later).await?.into_iter().filter(|(_, object)| object.label.born < cut) {
+            // A directory of names need not exist. Only a lookup notices that the disk has lost it.
+            match job.find(version.dir(), version.name(Part::Names)).await? {
+                Some(_) => sources.push((version.cut, version.names_dir())),
+                None => _ = job.server.snapshot_view(|view| view.learn_names(version.dir())),
+            }
         }
         let label = except(Errno::ENOENT, job.view(|view| view.label(gfid)))?;
         if label.is_none() {
             job.confirm_absent(gfid).await?;
         }
-        let live = label.filter(|label| label.born < cut).map(|_| (Cut::LIVE, gfid));
-        Ok(Self { job, sources: versions.iter().map(|(version, _)| (version.cut, version.names_dir())).chain(live).collect() })
+        sources.extend(label.filter(|label| label.born < cut).map(|_| (Cut::LIVE, gfid)));
+        Ok(Self { job, sources })
     }
 
     /// What a name stood for, and the source that says so.
     pub async fn resolve(&self, name: &Bytes) -> Res<(Option<Target>, Cut)> {
-        for &(cut, parent) in &self.sources {
+        for (cut, parent) in self.job.unless_lacking(self.sources.clone(), |view, (_, dir)| view.lacks_name(*dir, name))? {
             if cut == Cut::LIVE {
                 return Ok((target_of(self.job.lookup(parent, name.clone()).await?), cut));
             }

@@ -220,7 +220,18 @@ impl Job {
         for (name, is_found) in links {
             self.confirm_lookup(parent, name, is_found).await?;
         }
+        if matches!(value, Ok(None)) && !self.confirms_missing {
+            self.server.snapshot_view(|view| view.learn_names(parent));
+        }
         value
+    }
+
+    /// Leaves out what is known to lack a name, so that it costs no lookup. Jobs that change versions look for themselves.
+    pub fn unless_lacking<T>(&self, mut all: Vec<T>, lacks: impl Fn(&SnapshotView<'_>, &T) -> bool) -> Res<Vec<T>> {
+        self.view(|view| {
+            all.retain(|item| self.confirms_missing || !lacks(view, item));
+            Ok(all)
+        })
     }
 
     /// Adds the creation of a record to `batch`. If the record is long, that first executes the batch with its other links.

@@ -14,6 +14,7 @@
 //! | `needs`, `preserve` | what a change destroys; holds it back until that is saved |
 //! | `save`, `blocks`, `map` | write a version's record and names, and its data |
 //! | `history`, `diff`, `queries` | read an object at a cut; list changes; answer clients |
+//! | `coverage`, `pins` | which snapshots have a directory; which ones mounts still read |
 //! | `control`, `barrier`, `writers` | answer the coordinator; bring the group and its mounts to rest for a cut |
 //! | `markers`, `trim` | change the list of snapshots; remove the versions of deleted ones |
 //! | `job`, `locks` | talk to the core; keep jobs on one object apart |
@@ -23,6 +24,7 @@
 mod barrier;
 mod blocks;
 mod control;
+mod coverage;
 mod diff;
 mod history;
 mod job;
@@ -30,6 +32,7 @@ mod locks;
 mod map;
 mod markers;
 mod needs;
+mod pins;
 mod preserve;
 mod queries;
 mod save;
@@ -71,6 +74,8 @@ pub(crate) struct SnapshotState {
     pub barrier: watch::Sender<Option<barrier::Barrier>>,
     pub writers: writers::Writers,
     locks: locks::ObjectLocks,
+    coverage: coverage::Coverage,
+    pins: pins::Pins,
     lookups: Cell<u8>,
     /// The version of the index in which the last trim has left nothing to do.
     trimmed_index: Cell<Option<u64>>,

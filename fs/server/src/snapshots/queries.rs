@@ -15,7 +15,7 @@ use brickraft_vocabulary::acl::{READ, SEARCH, WRITE, XATTR_ACCESS, permits};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::snapshot::query::{Answer, Answers, Cursor, QUERIES_MAX, Query};
-use brickraft_vocabulary::snapshot::{Cut, MarkerState, NO_SNAPSHOT, Object};
+use brickraft_vocabulary::snapshot::{Cut, NO_SNAPSHOT, Object};
 use brickraft_vocabulary::stripe::{ChunkSizes, Head, Layout, StripeOp, XATTR_LAYOUT};
 use brickraft_vocabulary::wire::LEASE;
 use bytes::Bytes;
@@ -75,6 +75,10 @@ impl Reader<'_> {
         let (job, gfid) = (&self.job, query.subject());
         if job.has_left(gfid.bucket())? {
             return Err(error(Errno::EREMCHG));
+        }
+        if let Query::Pin(cut) = *query {
+            job.markers(|markers| markers.get(cut).map(|_| job.server.snapshots.pins.renew(cut)))?.ok_or(error(NO_SNAPSHOT))?;
+            return Ok((Answer::Reply(Reply::Done), Bytes::new()));
         }
         job.confirm(gfid.bucket()).await?;
         if !matches!(query, Query::Snapshots(_)) && job.view(|view| view.has_lost_versions(gfid.bucket()))? {
@@ -151,7 +155,7 @@ impl Reader<'_> {
         Ok(match *fop {
             Fop::Lookup { ref name, .. } if name == ".." => pointer(object.parent.unwrap_or(gfid), FileKind::Dir),
             Fop::Lookup { ref name, .. } => {
-                let (to, kind) = Names::open(history, cut).await?.resolve(name).await?.0.ok_or(error(Errno::ENOENT))?;
+                let (to, kind) = Names::look_up(history, cut, name).await?.ok_or(error(Errno::ENOENT))?;
                 drop(lock);
                 self.attributes(cut, to).await?.map_or(pointer(to, kind), Reply::Attr)
             }
@@ -195,21 +199,16 @@ impl Reader<'_> {
 
     async fn snapshots(&self, gfid: Gfid) -> Res<Answer> {
         let (history, _lock) = (History { job: &self.job, gfid }, self.job.lock_shared(gfid).await);
-        let (versions, live) = (history.records(Cut(0)..Cut::LIVE).await?, except(Errno::ENOENT, history.live().await)?);
+        let live = except(Errno::ENOENT, history.live().await)?;
         live.iter().try_for_each(|dir| self.check(dir, SEARCH, false))?;
-        let ready: Vec<Cut> =
-            self.job.markers(|all| all.iter().filter(|(_, state, _)| *state == MarkerState::Ready).map(|(cut, ..)| cut).collect())?;
-        let mut found = Vec::new();
-        for cut in ready {
-            let version = versions.get(versions.partition_point(|(version, _)| version.cut < cut));
-            if let Some(object) = version.map(|(_, object)| object).or(live.as_ref())
-                && history.is_in(cut, object)?
-                && self.may_see(object)?
-            {
-                found.extend(self.job.markers(|all| all.get(cut).map(|marker| (cut, marker.name.clone(), marker.created)))?);
-            }
-        }
-        Ok(Answer::Snapshots(found))
+        let (all, scope) = (self.job.server.snapshots.coverage.of(history, live.as_ref()).await?, self.admission.scope());
+        self.job.view(|view| {
+            let visible =
+                Vec::from_iter(all.iter().filter(|(_, project)| scope.as_ref().is_none_or(|scope| view.is_within(scope, *project))));
+            let markers = view.markers()?;
+            let describe = |&(cut, _): &(Cut, _)| markers.get(cut).map(|marker| (cut, marker.name.clone(), marker.created));
+            Ok(Answer::Snapshots(visible.into_iter().filter_map(describe).collect()))
+        })
     }
 }
 

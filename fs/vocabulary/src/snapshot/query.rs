@@ -12,9 +12,13 @@ use crate::translator::Translator;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use std::time::Duration;
 
 /// Queries in one request.
 pub const QUERIES_MAX: usize = 256;
+/// See [`Query::Pin`].
+#[doc(hidden)]
+pub const PIN_DURATION: Duration = Duration::from_secs(10);
 
 /// The object that a name stands for.
 pub type Target = (Gfid, FileKind);
@@ -56,6 +60,8 @@ pub enum Query {
     ChangedNames { cuts: Range<Cut>, dir: Gfid, cursor: Option<Cursor> },
     /// [`Answer::Ranges`] from `offset` on, of a file that exists or is retired at each of the cuts.
     ChangedRanges { cuts: Range<Cut>, gfid: Gfid, offset: u64 },
+    /// [`Reply::Done`]. Asks geo-replication to keep a replaced round for another [`PIN_DURATION`]. Release 0.4.0 answers `EINVAL`.
+    Pin(Cut),
 }
 
 /// The answer to a [`Query`]. A list comes with the position of its next page, unless it ends.
@@ -108,7 +114,7 @@ impl Query {
             | Self::ChangedNames { dir: gfid, .. }
             | Self::ChangedRanges { gfid, .. } => gfid,
             Self::ChangedBuckets { first: bucket, .. } | Self::ChangedObjects { bucket, .. } => Gfid::placeholder(bucket),
-            Self::At(..) => Gfid::ROOT,
+            Self::At(..) | Self::Pin(_) => Gfid::ROOT,
         }
     }
 }

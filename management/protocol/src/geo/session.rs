@@ -137,6 +137,9 @@ pub struct Round {
     /// At the target: what it replaces was put into a snapshot.
     #[serde(default)]
     pub has_kept_target: bool,
+    /// See [`Session::is_spread`]. `None`: not decided yet.
+    #[serde(default)]
+    pub is_spread: Option<bool>,
     /// At the target, once it is applied.
     #[serde(default)]
     pub damage: Damage,
@@ -196,6 +199,8 @@ pub struct Position {
     /// The paths of its [`Damage`].
     #[serde(default)]
     pub damaged: Vec<String>,
+    #[serde(default)]
+    pub is_spread: bool,
 }
 
 /// One side of a session.
@@ -229,6 +234,9 @@ pub struct Session {
     /// That error stays until an operator or a repair removes its cause.
     #[serde(default)]
     pub is_error_permanent: bool,
+    /// That error is a full disk on this side.
+    #[serde(default)]
+    pub is_out_of_space: bool,
     /// The volume may lack files of its base, so only a comparing round can make the two sides equal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
@@ -244,6 +252,9 @@ pub struct Session {
     /// Bytes per second.
     #[serde(default)]
     pub bandwidth_limit: Option<u64>,
+    /// In the base, the two sides have their files in [different buckets](brickraft_volume::apply::as_placed).
+    #[serde(default)]
+    pub is_spread: bool,
     #[serde(default)]
     pub damage: Damage,
 }
@@ -281,7 +292,7 @@ impl Session {
         if round.compares {
             (self.is_incomplete, self.wants_comparison, self.repaired) = (false, false, round.snapshot.time);
         }
-        self.damage = round.damage;
+        (self.damage, self.is_spread) = (round.damage, round.is_spread.unwrap_or(self.is_spread));
         self.previous = self.base.replace(round.snapshot).filter(|_| self.role == Role::Target).map(|old| old.name);
         (self.rounds, self.last_round_bytes, self.error) = (self.rounds + 1, round.bytes, None);
         if self.sync == SyncState::Sending {
@@ -358,6 +369,7 @@ impl Session {
         if matches!(self.role, Role::Source | Role::Demoted) {
             if theirs.base.is_some() && self.round.as_ref().is_some_and(|round| round.snapshot.id == theirs.base) {
                 self.finish_round();
+                self.is_spread = theirs.is_spread;
             }
             if theirs.role == Role::Target {
                 let printable = |path: &String| path.chars().take(PATH_CHARS_MAX).map(|c| if c.is_control() { '?' } else { c }).collect();

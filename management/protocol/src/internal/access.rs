@@ -75,7 +75,7 @@ impl Request {
             Self::Snapshot(
                 SnapshotRequest::SnapshotList { .. } | SnapshotRequest::SnapshotCreate { .. } | SnapshotRequest::SnapshotDelete { .. },
             ) => Access::Administrator,
-            Self::BrickSnapshots(_) => Access::Server,
+            Self::BrickSnapshots(_) | Self::Policy(PolicyRequest::BrickPolicies { .. }) => Access::Server,
             Self::Source(SourceRequest::VolumeChooseSource { .. } | SourceRequest::BrickChooseSource { .. }) => Access::Administrator,
             Self::Writer(WriterRequest::Writer { .. }) => Access::Mount,
         }

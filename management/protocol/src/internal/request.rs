@@ -57,7 +57,7 @@ impl Request {
             "geo-command" | "geo-status" | "geo-credential" | "geo-limits" | "geo-call" => Self::Geo(read(json)?, attachment.to_vec()),
             "volume-create-at-level" | "volume-upgrade" => Self::Level(read(json)?),
             "peer-set-rack" | "peer-maintenance" | "pool-set" | "spare-add" | "spare-remove" | "spare-list" => Self::Pool(read(json)?),
-            "snapshot-config" | "snapshot-status" | "snapshot-space" => Self::Policy(read(json)?),
+            "snapshot-config" | "snapshot-status" | "snapshot-space" | "brick-policies" => Self::Policy(read(json)?),
             "snapshot-schedule-add" | "snapshot-schedule-list" | "snapshot-schedule-delete" => Self::Policy(read(json)?),
             "snapshot-create" | "snapshot-list" | "snapshot-delete" => Self::Snapshot(read(json)?),
             "brick-snapshots" => Self::BrickSnapshots(read(json)?),

@@ -5,6 +5,7 @@ use super::replace::replaced_bricks;
 use crate::geo::geo_key;
 use crate::names::{check_name, split_brick};
 use crate::node::context::{Change, Context, Expect, PEER_ANSWER, find_node, unchanged};
+use crate::node::controllers::policy_copies::{Holder, NewerCopy};
 use crate::protocol::Ask;
 use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, brick_key, group_key, node_key};
 use crate::recovery::{Action, Examined, Found, Recovery, Report, plan};
@@ -35,6 +36,11 @@ pub async fn volume_recover(
     check_name(name)?;
     let (view, found) = discover_at_rest(cx, name, bricks, sources).await?;
     let mut recovery = plan(name, &view, &found)?;
+    let intact = found.iter().filter(|found| found.disk.as_ref().is_ok_and(|disk| disk.volume == recovery.volume.id));
+    let holders = Vec::from_iter(intact.filter_map(|found| Some(Holder(found.node?, found.path.clone()))));
+    let policies = NewerCopy::find(cx, &recovery.volume.id, &holders).await?;
+    recovery.report.notes.extend(policies.as_ref().map(NewerCopy::describe));
+    recovery.report.changes |= policies.is_some();
     let report = &recovery.report;
     let Some(agreed) = agreed.filter(|_| report.changes) else { return Ok(recovery.report) };
     let changed = "the volume has changed since the plan was shown; run the command again";
@@ -45,6 +51,9 @@ pub async fn volume_recover(
         let epoch = recovery.configs.get(&brick.group).map_or(0, |config| config.epoch);
         let discarded = cx.ask_node::<()>(&view, brick.node, Ask::BrickDiscard { brick: brick.id, epoch }, PEER_ANSWER).await;
         discarded.with_context(|| format!("the records were changed, but {brick} keeps its data; run the command again"))?;
+    }
+    if let Some(policies) = policies {
+        policies.apply(cx, &recovery.volume.id).await.context("the quotas and schedules are not recovered yet; run the command again")?;
     }
     recovery.report.applied = true;
     Ok(recovery.report)

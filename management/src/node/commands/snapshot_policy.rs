@@ -6,7 +6,7 @@ use super::survey::snapshots::{local_space, report};
 use crate::node::context::{Change, Context, Expect, TRIES_MAX, clock_s, exists, select, unchanged, value};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::schedules::{compat::is_read_by_0_4, cron::Cron};
-use crate::node::controllers::snapshots;
+use crate::node::controllers::{policy_copies, snapshots};
 use crate::node::security::disclose;
 use crate::protocol::ANSWER_TIMEOUT;
 use crate::records::ClusterView;
@@ -47,6 +47,7 @@ pub async fn answer(
             value(disclose(report(cx, volume, *with_scopes).await, may_see_names))
         }
         PolicyRequest::SnapshotSpace { bricks: ids, with_scopes } => value(local_space(bricks, ids, *with_scopes).await),
+        PolicyRequest::BrickPolicies { path, volume_id, call } => policy_copies::answer(bricks.disks(), path, volume_id, call).await,
     }
 }
 
@@ -54,6 +55,9 @@ async fn configure(cx: &Context, volume: Option<&str>, set: SnapshotConfig) -> R
     let is_within = |value: Option<usize>, max| value.is_none_or(|value| (1..=max).contains(&value));
     ensure!(is_within(set.hard_limit, SCOPE_SNAPSHOTS_MAX), "snap-max-hard-limit must be from 1 to {SCOPE_SNAPSHOTS_MAX}");
     ensure!(is_within(set.soft_percent, 100), "snap-max-soft-limit must be from 1 to 100 percent");
+    if set.space_limit.is_some() {
+        check_pool_level(cx, &cx.cluster.view(), FormatLevel::V5, "older releases cannot enforce snap-max-space").await?;
+    }
     for _ in 0..TRIES_MAX {
         let mut view = cx.cluster.read().await?;
         let id = volume.map_or(Ok(ALL_VOLUMES.to_owned()), |name| exists(&view, name).map(|volume| volume.id.clone()))?;

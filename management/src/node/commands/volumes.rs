@@ -185,7 +185,11 @@ pub async fn volume_delete(cx: &Context, name: &str) -> Result<Value> {
         );
         let bricks: Vec<BrickRecord> = view.bricks.values().filter(|b| b.volume == name).cloned().collect();
         let keys = (0..volume.groups.len()).map(|g| group_key(name, g)).chain(bricks.iter().map(|b| brick_key(b.id)));
-        let changes = [volume_key(name)].into_iter().chain(keys).map(Change::Delete).collect();
+        let changes = [volume_key(name), crate::node::controllers::policy_copies::version_key(&volume.id)]
+            .into_iter()
+            .chain(keys)
+            .map(Change::Delete)
+            .collect();
         if cx.cluster.commit(&[unchanged(&view, &volume_key(name))], changes).await? {
             release_bricks(cx, &view, &volume.id, &bricks).await;
             super::writers::remove_all(cx, &volume.id).await.unwrap_or_else(|e| tracing::warn!("the records of its writers stay: {e:#}"));

@@ -24,6 +24,13 @@ pub fn is_permanent(error: &anyhow::Error) -> bool {
     })
 }
 
+/// Whether a disk was full.
+pub fn is_out_of_space(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| {
+        matches!((cause.downcast_ref(), cause.downcast_ref()), (Some(&Errno::ENOSPC), _) | (_, Some(ApplyError::Failed(_, Errno::ENOSPC))))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -57,6 +57,18 @@ pub trait Disks: Send + Sync {
     /// The disk's.
     fn write_label(&self, path: &Path, label: &Label) -> Result<()>;
 
+    /// A brick's copy of its volume's quotas and schedules; `None` if it has none that can be read.
+    #[doc(hidden)]
+    fn read_policies(&self, _path: &Path) -> Option<String> {
+        None
+    }
+
+    /// Replaces that copy atomically.
+    #[doc(hidden)]
+    fn write_policies(&self, _path: &Path, _copy: &str) -> Result<()> {
+        Ok(())
+    }
+
     /// Stores in a brick which part of the volume it holds, for `brick export`.
     fn write_share(&self, brick: &BrickRecord, view: &ClusterView) -> Result<()>;
 

@@ -5,6 +5,7 @@ pub mod history;
 pub mod keeper;
 pub mod maintenance;
 pub mod mover;
+pub mod policy_copies;
 pub mod primaries;
 pub mod projects;
 pub mod schedules;

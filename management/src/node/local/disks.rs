@@ -20,6 +20,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+const POLICIES_FILE: &str = ".brickraft/policies";
+
 /// How long a brick that was told to stop may take to close; less than the time that other servers wait for an answer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -132,6 +134,14 @@ impl Disks for LocalDisks {
 
     fn write_label(&self, dir: &Path, label: &Label) -> Result<()> {
         label.write(dir, clock_s())
+    }
+
+    fn read_policies(&self, dir: &Path) -> Option<String> {
+        std::fs::read_to_string(dir.join(POLICIES_FILE)).ok()
+    }
+
+    fn write_policies(&self, dir: &Path, copy: &str) -> Result<()> {
+        crate::files::replace_file(&dir.join(POLICIES_FILE), copy.as_bytes(), 0o600)
     }
 
     fn write_share(&self, brick: &BrickRecord, view: &ClusterView) -> Result<()> {

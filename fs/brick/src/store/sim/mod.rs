@@ -71,6 +71,8 @@ pub struct SimStore {
     was_repeated: bool,
     intact: bool,
     full: bool,
+    /// The size that it reports, of which half is free.
+    blocks: u64,
     /// The next write ends after so many bytes.
     cut_short: Option<usize>,
     limits: Limits,
@@ -109,6 +111,7 @@ impl SimStore {
             was_repeated: false,
             intact: true,
             full: false,
+            blocks: 1 << 20,
             cut_short: None,
             limits: Limits::NONE,
             member_limits: BTreeMap::new(),
@@ -140,6 +143,12 @@ impl SimStore {
     /// While it is stalled, no operation under way ends.
     pub fn set_stalled(&mut self, stalled: bool) {
         self.stalled = stalled;
+    }
+
+    /// Sets the size that it reports, in blocks of 4 KiB.
+    #[doc(hidden)]
+    pub const fn set_blocks(&mut self, blocks: u64) {
+        self.blocks = blocks;
     }
 
     /// Everything that needs space fails with `ENOSPC` while it is full.
@@ -436,9 +445,9 @@ impl BrickStore for SimStore {
             },
             Fop::ReadDir { gfid, cookie, bytes, plus } => self.read_dir(*gfid, *cookie, *bytes as usize, *plus),
             Fop::StatFs => Ok(Reply::StatFs(StatFs {
-                blocks: 1 << 20,
-                bfree: 1 << 19,
-                bavail: if self.full { 0 } else { 1 << 19 },
+                blocks: self.blocks,
+                bfree: self.blocks / 2,
+                bavail: if self.full { 0 } else { self.blocks / 2 },
                 files: 1 << 20,
                 ffree: 1 << 19,
                 bsize: 4096,

@@ -134,7 +134,9 @@ impl Comparison {
             }
             _ => (offset..offset, 0),
         }));
-        let mut ranges = Vec::from_iter(files.iter().zip(&windows).map(|((_, offset), (window, _))| vec![*offset..window.start]));
+        let mut ranges = Vec::from_iter(
+            files.iter().zip(&windows).map(|((_, offset), (window, _))| Vec::from_iter(std::iter::once(*offset..window.start))),
+        );
         let blocks = windows.iter().enumerate().flat_map(|(index, (window, _))| {
             window.clone().step_by(BLOCK_BYTES as usize).map(move |at| (index, at..window.end.min(at + BLOCK_BYTES)))
         });

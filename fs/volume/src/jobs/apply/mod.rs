@@ -14,6 +14,7 @@
 //! applies the difference between the live tree and a snapshot; a restore that gives up its safety snapshot continues that way.
 //! A `comparison` applies the difference between the live tree and a snapshot elsewhere, and so repairs any target.
 //! Data that the source cannot read is skipped, and reported as a [`Gap`]. The restore of a directory stays within its `scope`.
+//! A target with small groups can `spread` the files over its buckets.
 //! An applier revokes the tickets under which chunks are freed, so that a delayed request cannot free restored data.
 
 mod attach;
@@ -27,6 +28,7 @@ mod fill;
 mod scope;
 mod source;
 mod space;
+mod spread;
 mod sweep;
 mod target;
 mod walk;
@@ -35,6 +37,7 @@ mod window;
 pub use cursor::{Cursor, Gap, Progress};
 pub use diff::{Difference, diff};
 pub use source::Source;
+pub use spread::{as_placed, bucket_bytes_max};
 
 use crate::config::record::VolumeRecord;
 use crate::jobs::maintenance::Maintenance;
@@ -194,6 +197,23 @@ impl Applier {
     /// See [`ApplyError`]; `ENOSPC` if a group is too full.
     pub fn check_room(&self, source: Arc<dyn Source>, plan: Plan, observer: &mut dyn Observer) -> Res {
         space::check_room(&self.target, estimate::new_bytes(&Reader::new(source, plan.derivation), plan, observer)?)
+    }
+
+    /// Whether the files of the snapshot `cut` are spread at this target; `None` if it seems to have none of them. See [`as_placed`].
+    ///
+    /// # Errors
+    /// See [`ApplyError`].
+    pub fn is_spread(&mut self, source: Arc<dyn Source>, cut: Cut) -> Res<Option<bool>> {
+        self.target.await_claim()?;
+        spread::detect(&self.target.client, source, cut)
+    }
+
+    /// Whether this target should spread the files of a source with that [`bucket_bytes_max`].
+    ///
+    /// # Errors
+    /// A group does not answer.
+    pub fn needs_spreading(&self, bucket_bytes: u64) -> Res<bool> {
+        spread::is_needed(&self.target.client, bucket_bytes)
     }
 
     /// The printable paths of the files that a finished plan has left with gaps.

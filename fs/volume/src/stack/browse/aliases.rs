@@ -166,6 +166,10 @@ impl Aliases {
         }
     }
 
+    pub fn cut_if_open(&self, id: Gfid) -> Option<Cut> {
+        lock(&self.state).entries.get(&id).filter(|entry| entry.opens > 0).map(|entry| entry.node.cut)
+    }
+
     pub fn save(&self) {
         lock(&self.state).entries.iter().for_each(|(id, entry)| self.journal.set(ALIASES, *id, || entry.row()));
     }

@@ -5,7 +5,7 @@
 //! | a mount of a snapshot | the objects' own | fixed |
 //! | `.snaps` in a directory that has no such entry | [`aliases`] | that of the name in `.snaps` |
 //! | the directories of a geo-replication target | their own | the last complete round |
-//! | its other objects | aliases | that of their lookup, and later ones while they are unchanged |
+//! | its other objects | aliases | that of their lookup, and later ones while they are unchanged; open files keep theirs by [`pins`] |
 //!
 //! Snapshots never change, so they need no leases, and every lock is granted. A target's servers refuse to read live objects, with
 //! `EROFS`. So a mount that has not heard of a demotion yet cannot see a round in progress.
@@ -14,6 +14,7 @@ mod aliases;
 mod ancestors;
 mod files;
 mod listings;
+mod pins;
 mod reader;
 mod source;
 mod striped;
@@ -84,8 +85,14 @@ impl std::fmt::Debug for Browser {
 
 impl Browser {
     pub(crate) fn new(view: Arc<View>, groups: Arc<Groups>) -> Self {
-        let aliases = Aliases::new(view.journal().clone());
-        let tree = Tree { view: view.clone(), aliases, files: files::Files::new(), listings: listings::Listings::new() };
+        let aliases = Arc::new(Aliases::new(view.journal().clone()));
+        let tree = Tree {
+            view: view.clone(),
+            aliases,
+            files: files::Files::new(),
+            listings: listings::Listings::new(),
+            pins: pins::Pins::default(),
+        };
         Self { view, groups, tree, mounted: None, hides_index: false }
     }
 
@@ -232,6 +239,9 @@ impl Browser {
         let is_cached = node.origin != Origin::Index && !self.view.squashes();
         caller.valid_until(driver::now() + if is_cached { LEASE } else { Duration::ZERO });
         let outcome = self.tree.answer(&self.reader(caller, node.cut), node, fop);
+        if let (Ok(_), Origin::Received(_), Fop::Open { .. } | Fop::Read { .. }) = (&outcome, node.origin, fop) {
+            self.tree.pins.touch(node.id(), &self.tree.aliases, &self.groups);
+        }
         if !matches!((&outcome, node.origin), (Err(NO_SNAPSHOT), Origin::Target | Origin::Received(_))) {
             return outcome;
         }

@@ -4,6 +4,7 @@ use super::aliases::{Aliases, Node, Origin};
 use super::ancestors;
 use super::files::Files;
 use super::listings::Listings;
+use super::pins::Pins;
 use super::reader::Reader;
 use crate::shared::view::View;
 use crate::support::timeouts::OPTIONAL;
@@ -19,7 +20,8 @@ const XATTR_CAPABILITY: &[u8] = b"security.capability";
 /// See the module's text.
 pub(super) struct Tree {
     pub view: Arc<View>,
-    pub aliases: Aliases,
+    pub aliases: Arc<Aliases>,
+    pub pins: Pins,
     pub files: Files,
     pub listings: Listings,
 }

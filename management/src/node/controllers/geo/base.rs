@@ -29,6 +29,8 @@ pub async fn replace_at_target(side: &Side, view: &ClusterView) -> Result<()> {
         Some(newest) => {
             (session.base, session.previous, session.attempt) = (Some(newest.clone()), None, session.attempt + 1);
             session.round = Some(Round { is_abandoned: true, ..Round::default() });
+            // The record is from before the first round, which has decided where the files go.
+            session.is_incomplete |= lost.as_ref().is_some_and(|lost| lost.id.is_none());
         }
         None => session.is_incomplete = true,
     };

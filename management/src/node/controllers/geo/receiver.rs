@@ -15,15 +15,16 @@ use crate::snapshot::{NewSnapshot, Origin, SnapshotState};
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use brickraft_driver::task::{self, Guard};
 use brickraft_driver::{now, since};
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::snapshot::Cut;
-use brickraft_volume::apply::{Applier, Cursor, Observer, Plan, WHOLE_VOLUME, release};
+use brickraft_volume::apply::{Applier, Cursor, Observer, Plan, Source, WHOLE_VOLUME, as_placed, release};
 use brickraft_volume::compare::{Hashed, compare};
 use brickraft_volume::network::WATCH;
 use serde::Deserialize;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 use tokio::sync::watch;
 
@@ -200,10 +201,31 @@ impl Attempt {
         Writer::claim(side, &|session| session.round = Some(fresh.clone())).await
     }
 
+    /// Whether the round spreads the files. Only a first or comparing round can change that, and it follows the files that are there.
+    async fn decide_placement(&self, offer: &Offer, writer: &Writer, session: &Session, source: Arc<dyn Source>) -> Result<bool> {
+        let may_change = self.side.volume(&self.side.cx.cluster.view())?.format_level() >= FormatLevel::V5;
+        let (None, Some(bucket_bytes)) =
+            (session.round.as_ref().and_then(|it| it.is_spread), offer.bucket_bytes_max.filter(|_| may_change))
+        else {
+            return Ok(session.round.as_ref().and_then(|round| round.is_spread).unwrap_or(session.is_spread));
+        };
+        let (cut, known) = (offer.snapshot.cut, session.base_id().map(|_| session.is_spread));
+        let decide = move |applier: &Mutex<Applier>| {
+            let mut applier = applier.lock().unwrap_or_else(PoisonError::into_inner);
+            Ok(applier.is_spread(source, cut)?.or(known).map_or_else(|| applier.needs_spreading(bucket_bytes), Ok)?)
+        };
+        let is_spread = writer.run(decide).await?;
+        self.side.update(&|session| session.round.iter_mut().for_each(|round| round.is_spread = Some(is_spread))).await?;
+        Ok(is_spread)
+    }
+
     /// Makes the live tree equal to the offered snapshot.
     async fn apply(&self, offer: &Offer, tunnel: &Tunnel, source: RemoteSource) -> Result<Session> {
         let (side, compares, cut) = (&self.side, offer.compares, offer.snapshot.cut);
         let (writer, session) = if compares { self.begin_comparison(offer).await? } else { self.begin(offer).await? };
+        let [data, hashes] = if compares { source.split() } else { [source.clone(), source] }.map(|end| Arc::new(end) as Arc<dyn Source>);
+        let is_spread = self.decide_placement(offer, &writer, &session, data.clone()).await?;
+        let [data, hashes] = [data, hashes].map(|end| as_placed(end, is_spread));
         let stored = session.round.and_then(|round| round.cursor).map(Cursor::deserialize).transpose()?;
         let start = stored.unwrap_or_else(|| Cursor::retrying(session.damage.gaps));
         let (plan, first) = (Plan::replicate(offer.from, cut), start.clone());
@@ -225,11 +247,7 @@ impl Attempt {
             Ok(())
         };
         let work = move |applier: &mut Applier, observer: &mut dyn Observer| {
-            if !compares {
-                return applier.apply(Arc::new(source), plan, first, observer);
-            }
-            let [data, hashes] = source.split();
-            applier.repair(Arc::new(data), Arc::new(hashes), cut, observer)
+            if compares { applier.repair(data, hashes, cut, observer) } else { applier.apply(data, plan, first, observer) }
         };
         let cursor = writer.write(work, store).await?;
         let damage = Damage { gaps: cursor.gaps().to_vec(), paths: writer.damaged_files(&cursor).await? };
@@ -250,9 +268,9 @@ impl Attempt {
     }
 
     async fn verify(&self, theirs: &Point, source: RemoteSource) -> Result<Outcome> {
-        let Some(ours) = self.side.read().await?.base else { bail!("the session has no snapshot") };
-        let (reader, cut) = (Reader::new(&self.side).await?, theirs.cut);
-        let found = reader.run(move |client| Ok(compare([(&source, cut), (&Hashed(client), ours.cut)])?)).await?;
+        let Session { base: Some(ours), is_spread, .. } = self.side.read().await? else { bail!("the session has no snapshot") };
+        let (reader, cut, source) = (Reader::new(&self.side).await?, theirs.cut, as_placed(Arc::new(source), is_spread));
+        let found = reader.run(move |client| Ok(compare([(&*source, cut), (&Hashed(client), ours.cut)])?)).await?;
         let differences = found.differences.iter().map(|text| printable(text)).collect();
         let verdict = Verdict { data_time: ours.time, objects: found.objects, differences };
         self.side.update(&|session| (session.verified, session.error) = (Some(verdict.clone()), None)).await?;

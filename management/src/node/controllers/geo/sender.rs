@@ -12,8 +12,10 @@ use crate::node::context::clock_s;
 use crate::node::context::failure::is_permanent;
 use anyhow::{Context as _, Result, bail, ensure};
 use brickraft_driver::{now, task};
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::snapshot::Cut;
-use brickraft_volume::apply::Source;
+use brickraft_vocabulary::wire::LEASE;
+use brickraft_volume::apply::{Source, bucket_bytes_max};
 use brickraft_volume::compare::{DIFFERENCES_MAX, Hashed};
 use futures_util::future::try_join_all;
 use std::cell::Cell;
@@ -78,8 +80,9 @@ async fn send(side: &Side, link: Link<'_>, theirs: Position, own_base: Option<St
     let session = begin_round(side).await?;
     let is_current = |round: &&Round| round.snapshot.id.is_some() && !round.is_abandoned && own_base == session.base_id();
     let Some(round) = session.round.as_ref().filter(is_current) else { return Ok(()) };
-    let is_in_doubt =
-        theirs.base != own_base || session.is_incomplete || base::is_lost(side, &side.cx.cluster.view(), session.base.as_ref());
+    let is_in_doubt = (&theirs.base, theirs.is_spread) != (&own_base, session.is_spread)
+        || session.is_incomplete
+        || base::is_lost(side, &side.cx.cluster.view(), session.base.as_ref());
     let compares = is_in_doubt || theirs.is_incomplete || session.is_comparison_due(round.snapshot.time);
     if compares && !theirs.can_compare {
         // Only a comparison that is needed holds up the later rounds.
@@ -92,8 +95,15 @@ async fn send(side: &Side, link: Link<'_>, theirs: Position, own_base: Option<St
     }
     let (reader, mut offer) = (Reader::new(side).await?, offer(&session, theirs, &round.snapshot));
     (offer.compares, offer.from) = (compares, offer.from.filter(|_| !is_in_doubt));
+    if (compares || offer.from.is_none()) && side.volume(&side.cx.cluster.view())?.format_level() >= FormatLevel::V5 {
+        offer.bucket_bytes_max = Some(reader.run(|client| Ok(bucket_bytes_max(client)?)).await?);
+    }
     quotas::add_to(&mut offer, side, round.revision)?;
     let Outcome::Received(theirs) = serve(side, link, &reader, offer).await? else { bail!("the target has not received the round") };
+    if session.sync.is_pending() {
+        // A mount of the target trusts the volume's record for a lease, and its kernel trusts the mount's answers for another.
+        task::sleep(2 * LEASE).await;
+    }
     let is_unchanged = session.role == Role::Demoted && !reader.has_changed(round.snapshot.cut).await?;
     side.update(&|session| if is_unchanged { session.meet_unchanged(&theirs) } else { session.meet(&theirs) }).await.map(drop)
 }
@@ -114,7 +124,16 @@ async fn verify(side: &Side, link: Link<'_>, theirs: Position, session: &Session
 
 fn offer(session: &Session, expected: Position, snapshot: &Point) -> Offer {
     let (from, (projects, options)) = (session.base.as_ref().map(|base| base.cut), Default::default());
-    Offer { expected, from, snapshot: snapshot.clone(), interval_s: session.interval_s, projects, options, compares: false }
+    Offer {
+        expected,
+        from,
+        snapshot: snapshot.clone(),
+        interval_s: session.interval_s,
+        projects,
+        options,
+        compares: false,
+        bucket_bytes_max: None,
+    }
 }
 
 /// Starts an attempt, and answers the target's queries until it ends.

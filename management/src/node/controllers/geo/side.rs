@@ -3,7 +3,7 @@
 use super::base;
 use crate::address::is_wildcard;
 use crate::geo::{Point, Position, Role, Session, geo_key};
-use crate::node::context::failure::is_permanent;
+use crate::node::context::failure::{is_out_of_space, is_permanent};
 use crate::node::context::{Change, Context, Expect, TRIES_MAX, started, unchanged};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::snapshots;
@@ -18,6 +18,8 @@ use std::rc::Rc;
 
 /// Characters of an error or a difference in the record.
 const TEXT_MAX: usize = 1024;
+/// Replaced rounds that are kept for their readers.
+const PINNED_MAX: usize = 16;
 
 /// What all sessions of a server work with.
 #[derive(Clone)]
@@ -120,17 +122,19 @@ impl Side {
     pub async fn report(&self, error: &Error) {
         let text = Some(printable(&format!("{error:#}")));
         let is_new = self.session(&self.cx.cluster.view()).is_ok_and(|session| session.error != text);
-        let failure = (text.clone(), is_permanent(error));
-        if is_new && self.update(&|session| (session.error, session.is_error_permanent) = failure.clone()).await.is_ok() {
+        let failure = (text.clone(), is_permanent(error), is_out_of_space(error));
+        if is_new
+            && self.update(&|session| (session.error, session.is_error_permanent, session.is_out_of_space) = failure.clone()).await.is_ok()
+        {
             tracing::warn!(volume = self.name().ok(), error = text, "geo-replication failed; will retry");
         }
     }
 
     pub fn position(&self, session: &Session) -> Position {
-        let Session { role, term, attempt, is_incomplete, .. } = *session;
+        let Session { role, term, attempt, is_incomplete, is_spread, .. } = *session;
         let servers = self.servers().into_iter().filter(|address| !is_wildcard(address)).collect();
         let (volume_id, base, damaged) = (self.volume_id.clone(), session.base_id(), session.damage.paths.clone());
-        Position { volume_id, role, term, base, attempt, servers, can_compare: true, is_incomplete, damaged }
+        Position { volume_id, role, term, base, attempt, servers, can_compare: true, is_incomplete, damaged, is_spread }
     }
 
     /// The addresses of this cluster, with this server's first.
@@ -157,8 +161,16 @@ impl Side {
         }
         let ours =
             all.all().filter(|record| (record.origin, record.state) == (Origin::Geo, SnapshotState::Ready) && record.holds.is_empty());
-        let unused: Vec<_> = ours.map(|record| record.name.clone()).filter(|name| !session.holds(name)).collect();
-        if unused.is_empty() { Ok(()) } else { snapshots::delete(&self.cx, &self.name()?, &unused).await.map(drop) }
+        let mut unused: Vec<_> = ours.filter(|record| !session.holds(&record.name)).collect();
+        // Readers of replaced rounds may finish, unless the next round needs the space.
+        if !unused.is_empty() && session.role != Role::Deleting && !(session.error.is_some() && session.is_out_of_space) {
+            // Other jobs report a group that does not answer.
+            let Ok(pinned) = snapshots::pinned(&self.cx, view, self.volume(view)?).await else { return Ok(()) };
+            let kept = Vec::from_iter(pinned.into_iter().filter(|cut| unused.iter().any(|record| record.cut == *cut)).take(PINNED_MAX));
+            unused.retain(|record| !kept.contains(&record.cut));
+        }
+        let names = Vec::from_iter(unused.into_iter().map(|record| record.name.clone()));
+        if names.is_empty() { Ok(()) } else { snapshots::delete(&self.cx, &self.name()?, &names).await.map(drop) }
     }
 }
 
@@ -168,7 +180,8 @@ pub fn eligible<'a>(view: &'a ClusterView, name: &str) -> Result<&'a VolumeRecor
     ensure!(volume.format_level() >= FormatLevel::V4, "Volume {name} needs format level 4 (brickraft volume upgrade {name})");
     ensure!(
         view.geo.contains_key(&volume.id) || volume.geo_state().is_none(),
-        "Volume {name} has lost the record of an earlier session (brickraft volume geo-replication {name} delete force)"
+        "Volume {name} is read-only without a session. To make it a target: brickraft volume geo-replication {name} accept. \
+         To make it writable: brickraft volume geo-replication {name} delete force"
     );
     Ok(volume)
 }

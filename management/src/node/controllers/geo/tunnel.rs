@@ -24,6 +24,7 @@ const ANSWERS_BYTES_MAX: usize = HEAD_BYTES_MAX / 2;
 type Batch = (Vec<u8>, blocking::Sender<Vec<u8>>);
 
 /// The applier's end. Its calls fail once the [`Tunnel`] is dropped.
+#[derive(Clone)]
 pub struct RemoteSource {
     batches: mpsc::UnboundedSender<Batch>,
     /// In a comparing round: whether reads are to be hashed. It precedes each batch.

@@ -5,6 +5,7 @@
 use super::barrier::Barrier;
 use super::groups::{Groups, Primary, primaries};
 use super::records::{self, current_view, in_state, put};
+use super::space::Space;
 use super::{plan, reconcile};
 use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER, Progress, TRIES_MAX, Worker, claims::is_receiving, started, unchanged};
 use crate::node::context::{Service, Subject, check_not_replica};
@@ -210,7 +211,9 @@ impl VolumeTask {
         if self.relabel(&groups, &agreement.unknown_labels).await? {
             return Ok(true);
         }
-        let batch = self.plan(&groups, waiting, agreement.highest);
+        let has_directories = state.queue.borrow().iter().any(|request| request.new.path != "/");
+        let space = if has_directories { Space::read(&groups).await? } else { Space::default() };
+        let batch = self.plan(&groups, waiting, agreement.highest, &space);
         if batch.is_empty() {
             return Ok(false);
         }
@@ -268,7 +271,7 @@ impl VolumeTask {
     }
 
     /// Answers those of the first `waiting` requests that are done or refused, and returns the records for some of the others.
-    fn plan(&self, &Groups { view, volume, .. }: &Groups<'_>, waiting: usize, highest: Cut) -> Vec<SnapshotRecord> {
+    fn plan(&self, &Groups { view, volume, .. }: &Groups<'_>, waiting: usize, highest: Cut, space: &Space) -> Vec<SnapshotRecord> {
         let (snapshots, mut batch) = (view.snapshots_of(&self.id), Vec::<SnapshotRecord>::new());
         for (index, mut request) in self.state.queue.take().into_iter().enumerate().filter(|(_, request)| !request.answer.is_closed()) {
             let (new, cut) = (&request.new, Cut(highest.0 + 1 + batch.len() as u32));
@@ -277,7 +280,8 @@ impl VolumeTask {
                 None => None,
                 Some(Some(own)) if request.attempt.as_ref() == Some(&own.id) => Some(Ok(own.clone())),
                 Some(Some(old)) => Some(plan::check_same(new, old).map(|()| old.clone())),
-                Some(None) => match plan::record(view, volume, &batch, new, cut) {
+                Some(None) => match plan::record(view, volume, &batch, new, cut).and_then(|it| space.check(view, volume, &it).map(|()| it))
+                {
                     Ok(record) => {
                         request.attempt = Some(record.id.clone());
                         batch.push(record);

@@ -17,16 +17,19 @@ pub mod groups;
 mod plan;
 mod reconcile;
 mod records;
+mod space;
 
 pub use records::{current_view, put};
 
 use crate::node::context::{Context, PEER_ANSWER, TRIES_MAX, exists};
 use crate::protocol::ANSWER_TIMEOUT;
-use crate::records::ClusterView;
+use crate::records::{ClusterView, VolumeRecord};
 use crate::snapshot::{NewSnapshot, SnapshotRecord, SnapshotRequest, SnapshotState};
 use anyhow::{Context as _, Result, bail};
 use brickraft_driver::task;
 use brickraft_server::SnapshotCall;
+use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::snapshot::Cut;
 use futures_util::future::join_all;
 use groups::Groups;
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,6 +77,13 @@ pub async fn delete(cx: &Context, volume: &str, names: &[String]) -> Result<Vec<
         }
     }
     bail!("the snapshots of volume {volume} keep being changed concurrently; try again")
+}
+
+/// The snapshots from which mounts still read, oldest first.
+pub async fn pinned(cx: &Context, view: &ClusterView, volume: &VolumeRecord) -> Result<Vec<Cut>> {
+    let (groups, home) = (Groups::of(cx, view, volume), volume.buckets.group_of(Gfid::ROOT.bucket()));
+    let primary = groups.primaries.iter().find(|primary| primary.group == home).context("the volume has no root")?;
+    Ok(groups.call(primary, SnapshotCall::List(Vec::new())).await?.pinned)
 }
 
 /// Keeps a snapshot from being deleted. `holder` completes "is in use by".

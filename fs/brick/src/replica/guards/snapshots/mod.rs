@@ -7,6 +7,7 @@
 
 mod index;
 pub mod markers;
+mod name_filter;
 mod reserve;
 pub mod view;
 
@@ -22,6 +23,7 @@ use brickraft_vocabulary::snapshot::{Cut, Label, Object, record};
 use brickraft_vocabulary::stripe::XATTR_LAYOUT;
 use index::CutIndex;
 use markers::Markers;
+use name_filter::NameFilter;
 use reserve::Reserve;
 
 /// The time of a server's own request that saves a version for the mover. It passes the gate as the mover does.
@@ -57,6 +59,7 @@ pub struct Snapshots {
     /// They are about to be compared with another brick's.
     pub awaits_comparison: bool,
     index: CutIndex,
+    names: NameFilter,
     reserve: Reserve,
     /// Counts the events after which versions may have come or gone: heals, and moves of buckets.
     generation: u64,
@@ -79,6 +82,7 @@ impl Guard for Snapshots {
         match event {
             Event::Applied { request, .. } if names_hidden(&request.fop) => {
                 self.index.note(&request.fop);
+                self.names.note(&request.fop);
                 self.markers.take_if(|markers| markers.note(cx, &request.fop).is_err());
             }
             Event::GateChanged(old) => self.generation += u64::from(cx.gate().gone != old.gone),

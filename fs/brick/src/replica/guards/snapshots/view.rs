@@ -141,6 +141,17 @@ impl SnapshotView<'_> {
         self.primary.guards.snapshots.index.cuts(self.cx, bucket)
     }
 
+    /// Whether a directory of versions is known not to have a name. It needs no disk.
+    #[must_use]
+    pub fn lacks_name(&self, dir: Gfid, name: &[u8]) -> bool {
+        self.primary.guards.snapshots.names.lacks(dir, name)
+    }
+
+    /// Lists a directory of versions for [`Self::lacks_name`], if its seal can verify that.
+    pub fn learn_names(&mut self, dir: Gfid) {
+        self.primary.guards.snapshots.names.add(self.cx, dir);
+    }
+
     /// The first bucket from `from` on that may have versions at a cut that `is_wanted`.
     pub fn next_bucket(&mut self, from: Bucket, is_wanted: impl Fn(Cut) -> bool) -> Result<Option<Bucket>, Errno> {
         self.primary.guards.snapshots.index.next_bucket(self.cx, from, is_wanted)

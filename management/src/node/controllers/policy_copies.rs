@@ -1,0 +1,275 @@
+//! Keeps a copy of each volume's quotas, schedules and snapshot settings on the bricks of its first groups, for `volume recover`.
+//!
+//! The store's leader gives each state a *generation*, records that in the store, and only then writes the copies. So a brick with a higher
+//! generation shows that the store was restored from a backup. Nothing is overwritten then, and `status` asks for a recovery.
+
+use super::projects::records::{Edits, ProjectRecords};
+use crate::names::check_brick_path;
+use crate::node::context::failure::Permanent;
+use crate::node::context::{BATCH_MAX, Change, Context, DiskCalls, Disks, Expect, PEER_ANSWER, Progress, Worker, clock_s, value};
+use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus};
+use crate::snapshot_policy::{PolicyCall, PolicyRequest, Schedule, SnapshotConfig, config_key};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use brickraft_engine::kv::types::RangeRequest;
+use brickraft_engine::types::NodeId;
+use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects};
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The groups that have copies.
+const GROUPS_MAX: usize = 3;
+
+pub fn version_key(volume_id: &str) -> String {
+    format!("policy-version/{volume_id}")
+}
+
+/// What an operator has set, without the state of the jobs that act on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Policies {
+    /// All projects if one has limits, since they name each other.
+    projects: Vec<Project>,
+    schedules: Vec<Schedule>,
+    config: SnapshotConfig,
+}
+
+impl Policies {
+    fn of(view: &ClusterView, volume_id: &str) -> Self {
+        let all = view.projects_of(volume_id);
+        let has_limits = all.iter().any(|(_, project)| project.limits().is_some());
+        let own = view.schedules().filter(|schedule| schedule.volume_id == volume_id);
+        let mut schedules = Vec::from_iter(own.map(without_runs));
+        schedules.sort_by(|a, b| a.name.cmp(&b.name));
+        let mut projects = Vec::from_iter(all.iter().filter(|_| has_limits).map(|(_, project)| unlabelled(project)));
+        projects.sort_by_key(|project| project.dir);
+        Self { projects, schedules, config: view.snapshot_configs.get(volume_id).copied().unwrap_or_default() }
+    }
+}
+
+fn without_runs(schedule: &Schedule) -> Schedule {
+    Schedule { last: None, next: 0, error: None, ..schedule.clone() }
+}
+
+/// Objects that were created under other records may have other labels.
+fn unlabelled(project: &Project) -> Project {
+    let is_labelled = project.phase == Phase::Ready && ProjectId::of(project.dir) != ProjectId::ROOT;
+    Project { phase: if is_labelled { Phase::Labelling } else { project.phase }, ..project.clone() }
+}
+
+/// The record in the store, and the first line of a copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Version {
+    generation: u64,
+    /// Of the generation and the rest of the copy.
+    checksum: u32,
+}
+
+impl Version {
+    fn of(generation: u64, content: &str) -> Self {
+        Self { generation, checksum: crc32c::crc32c_append(crc32c::crc32c(&generation.to_be_bytes()), content.as_bytes()) }
+    }
+
+    /// `None` for a damaged copy.
+    fn split(copy: &str) -> Option<(Self, &str)> {
+        let (first, content) = copy.split_once('\n')?;
+        serde_json::from_str(first).ok().filter(|it: &Self| *it == Self::of(it.generation, content)).map(|version| (version, content))
+    }
+
+    /// Also returns the revision of the record.
+    async fn stored(cx: &Context, volume_id: &str) -> Result<(Self, u64)> {
+        let found = cx.cluster.range(&RangeRequest { key: version_key(volume_id).into(), ..RangeRequest::default() }).await?;
+        found.first().map_or(Ok(Default::default()), |kv| Ok((serde_json::from_slice(&kv.value)?, kv.mod_revision.0)))
+    }
+
+    async fn store(self, cx: &Context, volume_id: &str, revision: u64) -> Result<bool> {
+        let key = version_key(volume_id);
+        let expect = if revision == 0 { Expect::Absent(key.clone()) } else { Expect::At(key.clone(), revision) };
+        cx.cluster.commit(&[expect], vec![Change::put(key, &self)]).await
+    }
+}
+
+/// A directory on a server.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Holder(pub NodeId, pub String);
+
+impl Holder {
+    async fn ask<T: DeserializeOwned>(&self, cx: &Context, volume_id: &str, call: PolicyCall) -> Result<T> {
+        let request = PolicyRequest::BrickPolicies { path: self.1.clone(), volume_id: volume_id.to_owned(), call };
+        cx.ask_json(&cx.cluster.view(), self.0, &request, PEER_ANSWER).await
+    }
+}
+
+/// The generation of each holder's copy, or 0 without one; `None` if it does not answer.
+async fn generations(cx: &Context, volume_id: &str, holders: &[Holder]) -> Vec<Option<u64>> {
+    join_all(holders.iter().map(async |holder| holder.ask(cx, volume_id, PolicyCall::Generation).await.ok())).await
+}
+
+/// Answers [`PolicyRequest::BrickPolicies`].
+pub(in crate::node) async fn answer(disks: &DiskCalls, path: &str, volume_id: &str, call: &PolicyCall) -> Result<Value> {
+    check_brick_path(path)?;
+    let (volume_id, call) = (volume_id.to_owned(), call.clone());
+    let work = move |disks: &dyn Disks, path: &Path| {
+        ensure!(disks.examine(path)?.volume == volume_id, "{} is a brick of another volume", path.display());
+        let stored = disks.read_policies(path).unwrap_or_default();
+        let generation = |copy| Version::split(copy).map_or(0, |(version, _)| version.generation);
+        match &call {
+            PolicyCall::Generation => value(generation(&stored)),
+            PolicyCall::Read => value(&stored),
+            PolicyCall::Write(copy) if generation(copy) > generation(&stored) => value(disks.write_policies(path, copy)?),
+            PolicyCall::Write(_) => bail!("the copy on the brick is newer"),
+        }
+    };
+    disks.query(Path::new(path), PEER_ANSWER, work).await.context("its disk does not answer")?
+}
+
+/// The policies and the holders, with their groups' epochs, when all of these had a current copy.
+type Settled = (Policies, Vec<(Holder, u64)>);
+
+/// It runs at the store's leader. The map is by volume id.
+pub struct PolicyCopier(Rc<Context>, BTreeMap<String, Settled>);
+
+impl PolicyCopier {
+    pub const fn new(cx: Rc<Context>) -> Self {
+        Self(cx, BTreeMap::new())
+    }
+}
+
+impl Worker for PolicyCopier {
+    const NAME: &'static str = "policy-copies";
+    const INTERVAL: Duration = Duration::from_secs(2);
+
+    async fn work(&mut self) -> Result<Progress> {
+        let (Self(cx, settled), mut due) = (self, Vec::new());
+        let view = cx.cluster.view();
+        let mut before = std::mem::take(settled);
+        for volume in view.volumes.values().filter(|volume| cx.cluster.is_leader() && volume.status == VolumeStatus::Started) {
+            let state = (Policies::of(&view, &volume.id), holders(&view, volume));
+            match before.remove(&volume.id) {
+                Some(known) if known == state => _ = settled.insert(volume.id.clone(), known),
+                _ => due.push((volume.id.clone(), volume.name.clone(), state)),
+            }
+        }
+        drop(view);
+        let (results, mut outcome) = (join_all(due.iter().map(|(id, name, state)| update(cx, id, name, state))).await, Ok(Progress::Idle));
+        for ((id, _, state), result) in due.into_iter().zip(results) {
+            match result {
+                Ok(is_settled) => settled.extend(is_settled.then_some((id, state))),
+                Err(e) if e.is::<Permanent>() => outcome = Err(e),
+                // Other jobs report a store without a majority.
+                Err(e) => tracing::debug!("cannot copy the policies: {e:#}"),
+            }
+        }
+        outcome
+    }
+}
+
+fn holders(view: &ClusterView, volume: &VolumeRecord) -> Vec<(Holder, u64)> {
+    let holder = |brick: &BrickRecord| Some((Holder(brick.node, brick.path.clone()), view.group(&volume.name, brick.group)?.epoch));
+    let bricks = volume.group_numbers().take(GROUPS_MAX).flat_map(|group| &volume.groups[group]);
+    bricks.filter_map(|id| holder(view.bricks.get(id)?)).collect()
+}
+
+/// Returns whether all holders have a current copy now.
+async fn update(cx: &Context, id: &str, name: &str, (policies, holders): &Settled) -> Result<bool> {
+    let holders = Vec::from_iter(holders.iter().map(|(holder, _)| holder.clone()));
+    let found = generations(cx, id, &holders).await;
+    let (mut version, revision) = Version::stored(cx, id).await?;
+    if found.iter().any(|generation| *generation > Some(version.generation)) {
+        let error = anyhow!("the bricks of {name} have newer quotas or schedules than the store; run: brickraft volume recover {name}");
+        return Err(Permanent(error).into());
+    }
+    if revision == 0 && *policies == Policies::default() {
+        return Ok(!found.contains(&None));
+    }
+    // Those that do not answer may be newer.
+    if found.iter().all(Option::is_none) {
+        return Ok(false);
+    }
+    let content = serde_json::to_string(policies)?;
+    if version != Version::of(version.generation, &content) {
+        version = Version::of(version.generation + 1, &content);
+        ensure!(version.store(cx, id, revision).await?, "another leader is at work");
+    }
+    let call = PolicyCall::Write(format!("{}\n{content}", serde_json::to_string(&version)?));
+    let write = async |(holder, found): (&Holder, Option<u64>)| match found {
+        Some(generation) => generation == version.generation || holder.ask::<()>(cx, id, call.clone()).await.is_ok(),
+        None => false,
+    };
+    Ok(!join_all(holders.iter().zip(found).map(write)).await.contains(&false))
+}
+
+/// A copy that is newer than the store's records.
+pub struct NewerCopy {
+    version: Version,
+    policies: Policies,
+}
+
+impl NewerCopy {
+    pub async fn find(cx: &Context, volume_id: &str, holders: &[Holder]) -> Result<Option<Self>> {
+        let (found, (stored, _)) = (generations(cx, volume_id, holders).await, Version::stored(cx, volume_id).await?);
+        let newer = holders.iter().zip(found).filter(|(_, generation)| *generation > Some(stored.generation));
+        let Some((holder, _)) = newer.max_by_key(|(_, generation)| *generation) else { return Ok(None) };
+        let copy: String = holder.ask(cx, volume_id, PolicyCall::Read).await.context("read the quotas and schedules from a brick")?;
+        let (version, content) = Version::split(&copy).context("the copy of the quotas and schedules has changed; try again")?;
+        Ok(Some(Self { version, policies: serde_json::from_str(content)? }))
+    }
+
+    /// A line of the plan.
+    pub fn describe(&self) -> String {
+        let quotas = self.policies.projects.iter().filter(|project| project.limits().is_some()).count();
+        format!("from the bricks: {quotas} quotas, {} snapshot schedules, and the snapshot settings", self.policies.schedules.len())
+    }
+
+    /// Adds its policies to the store's, which they override. The version comes last, so that it can be repeated.
+    pub async fn apply(&self, cx: &Context, volume_id: &str) -> Result<()> {
+        let (Policies { projects, schedules, config }, view) = (&self.policies, cx.cluster.read().await?);
+        let stored = Policies::of(&view, volume_id);
+        let differing = schedules.iter().filter(|schedule| !stored.schedules.contains(schedule));
+        let mut changes = Vec::from_iter(differing.map(|it| Change::put(it.key(), &Schedule { next: clock_s(), ..it.clone() })));
+        changes.extend((config.or(stored.config) != stored.config).then(|| Change::put(config_key(volume_id), &config.or(stored.config))));
+        drop(view);
+        while !changes.is_empty() {
+            cx.cluster.commit(&[], changes.split_off(changes.len().saturating_sub(BATCH_MAX))).await?;
+        }
+        let mut copied = Projects::default();
+        projects.iter().for_each(|project| copied.set(ProjectId::of(project.dir), Some(project.clone())));
+        // Background jobs remove the limits of directories that are gone, so each is set only once.
+        for batch in Vec::from_iter(projects.iter().filter(|project| project.limits().is_some())).chunks(BATCH_MAX / 4) {
+            let plan = |all: &Projects| Ok(batch.iter().flat_map(|project| edits(all, &copied, project)).collect());
+            ProjectRecords::default().edit(cx, volume_id, plan).await?;
+        }
+        let (_, revision) = Version::stored(cx, volume_id).await?;
+        ensure!(self.version.store(cx, volume_id, revision).await?, "the policies were changed meanwhile");
+        Ok(())
+    }
+}
+
+/// Gives one of the `copied` projects its limits. Of its ancestors without limits, only those that the store has count.
+fn edits(stored: &Projects, copied: &Projects, wanted: &Project) -> Edits {
+    let (id, &Project { bytes, objects, .. }) = (ProjectId::of(wanted.dir), wanted);
+    if let Some(old) = stored.get(id).filter(|old| old.phase != Phase::Dissolving) {
+        return vec![(id, Some(Project { bytes, objects, ..old.clone() }))];
+    }
+    let stays = |above: &ProjectId| stored.get(*above).is_some() || copied.get(*above).is_some_and(|it| it.limits().is_some());
+    let parent = copied.ancestry(wanted.parent).find(stays).unwrap_or_default();
+    let other = stored.at(&wanted.path).filter(|other| *other != id && !wanted.is_displaced);
+    let displaced = other.and_then(|other| Some((other, Some(Project { is_displaced: true, ..stored.get(other)?.clone() }))));
+    displaced.into_iter().chain([(id, Some(Project { parent, ..wanted.clone() }))]).collect()
+}
+
+#[test]
+fn a_copy_with_any_wrong_byte_is_ignored() {
+    let content = serde_json::to_string(&Policies::default()).unwrap();
+    let copy = format!("{}\n{content}", serde_json::to_string(&Version::of(3, &content)).unwrap());
+    assert_eq!(Version::split(&copy).map(|(version, rest)| (version.generation, rest)), Some((3, &*content)));
+    for at in 0..copy.len() {
+        let mut bytes = copy.clone().into_bytes();
+        bytes[at] ^= 1;
+        assert_eq!(Version::split(&String::from_utf8(bytes).unwrap()), None, "byte {at}");
+    }
+}
