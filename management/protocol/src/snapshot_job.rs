@@ -78,6 +78,10 @@ pub struct Job {
     /// The first files of which a finished job could not copy everything, because the snapshot is damaged. Then `error` names them too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged: Vec<String>,
+    /// When it first found a disk full with so many bytes of progress, in seconds since 1970.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_since: Option<(u64, u64)>,
     /// When it was requested, in seconds since 1970.
     pub started: u64,
     /// When it ended.
@@ -107,6 +111,7 @@ impl Job {
             error: None,
             is_error_permanent: false,
             reason: None,
+            full_since: None,
             damaged: Vec::new(),
             started,
             finished: None,

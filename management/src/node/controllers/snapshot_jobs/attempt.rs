@@ -4,8 +4,8 @@
 //! applier starts from exactly its state.
 
 use super::{Transaction, conflicts, cursor_key, has_claim, held_safety, reader_name, target};
-use crate::node::context::failure::is_permanent;
-use crate::node::context::{Change, PEER_ALIVE, TRIES_MAX, unchanged};
+use crate::node::context::failure::{is_out_of_space, is_permanent};
+use crate::node::context::{Change, PEER_ALIVE, TRIES_MAX, clock_s, unchanged};
 use crate::node::controllers::projects::former_quotas;
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::snapshots::{create, find, hold};
@@ -13,7 +13,7 @@ use crate::node::controllers::threads::Assignment;
 use crate::records::{ClusterView, volume_key};
 use crate::snapshot::{NewSnapshot, Origin, SnapshotRecord};
 use crate::snapshot_job::{Job, JobKind, JobState};
-use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Error, Result, bail, ensure};
 use brickraft_driver::{now, since, thread};
 use brickraft_engine::kv::types::RangeRequest;
 use brickraft_vocabulary::fop::{Errno, if_any};
@@ -26,6 +26,9 @@ use brickraft_volume::network::Network;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+/// For so long a restore on a full disk waits for its operator to free space, or to go on with `--no-undo`.
+const FULL_DISK_S: u64 = 300;
+
 /// The state in which a job ends, and what the operator has to know.
 type Ending = (JobState, Option<String>);
 
@@ -36,14 +39,16 @@ pub fn run(network: Box<dyn Network>, assignment: &Assignment<JobState>, id: Str
     let Some(failure) = attempt.run(network).err().filter(|_| attempt.go_on()) else { return };
     let error = format!("{failure:#}");
     let _ = attempt.update(|view, mut job, transaction| {
-        if gives_up(&job, &failure) {
+        let full_since = job.full_since;
+        if gives_up(&mut job, &failure, clock_s()) {
             tracing::warn!("{job} has failed, and is being undone: {error}");
             (job.state, job.error, job.reason) = (JobState::Cancelling, None, Some(error.clone()));
             transaction.put_job(view, &job);
             return Ok(());
         }
         job.is_error_permanent = is_permanent(&failure);
-        if job.error.replace(error.clone()).as_ref() != Some(&error) {
+        let error = with_advice(&job, &failure);
+        if job.error.replace(error.clone()).as_ref() != Some(&error) || job.full_since != full_since {
             tracing::warn!("{job} is interrupted; will retry: {error}");
             transaction.put_job(view, &job);
         }
@@ -53,24 +58,26 @@ pub fn run(network: Box<dyn Network>, assignment: &Assignment<JobState>, id: Str
 }
 
 /// A restore that cannot end would keep its users out, and a clone that does not fit would keep the last free space.
-fn gives_up(job: &Job, failure: &Error) -> bool {
+fn gives_up(job: &mut Job, failure: &Error, now_s: u64) -> bool {
+    if is_out_of_space(failure) {
+        job.full_since.take_if(|(_, bytes)| *bytes != job.progress.bytes);
+        let (since, _) = *job.full_since.get_or_insert((now_s, job.progress.bytes));
+        return job.state == JobState::Running && (job.kind == JobKind::Clone || now_s.abs_diff(since) >= FULL_DISK_S);
+    }
     let is_repeated = job.error.as_ref() == Some(&format!("{failure:#}"));
     job.state == JobState::Running
         && match failure.downcast_ref() {
-            Some(ApplyError::Failed(_, Errno::ENOSPC)) => job.kind == JobKind::Clone,
             Some(ApplyError::Failed(_, Errno::EEXIST)) => is_repeated,
             _ => is_repeated && is_permanent(failure),
         }
 }
 
-/// Adds what to do if a restore has filled the disk. Its files cannot be deleted meanwhile.
-fn advise(Job { snapshot, volume, state, .. }: &Job, error: Error) -> Error {
-    match (error.downcast_ref(), state) {
-        (Some(ApplyError::Failed(_, Errno::ENOSPC)), JobState::Forced) => anyhow!("{error}; delete the snapshots after {snapshot}"),
-        (Some(ApplyError::Failed(_, Errno::ENOSPC)), _) => {
-            anyhow!("{error}; delete other snapshots, or run: brickraft volume snapshot restore {snapshot} volume {volume} --no-undo")
-        }
-        _ => error,
+/// The error, with what to do if a restore has filled the disk. Its files cannot be deleted meanwhile.
+fn with_advice(Job { snapshot, volume, state, kind, .. }: &Job, error: &Error) -> String {
+    match state {
+        _ if *kind != JobKind::Restore || !is_out_of_space(error) => format!("{error:#}"),
+        JobState::Forced => format!("{error:#}; delete the snapshots after {snapshot}"),
+        _ => format!("{error:#}; delete other snapshots, or run: brickraft volume snapshot restore {snapshot} volume {volume} --no-undo"),
     }
 }
 
@@ -137,10 +144,8 @@ impl Attempt<'_> {
         let job = &view.snapshot_jobs[&self.id];
         let snapshot = find(&view, &job.volume, &job.snapshot)?;
         let ending = match job.kind {
-            JobKind::Restore if self.state == JobState::Forced => {
-                self.force_restore(applier, &view, job, snapshot).map_err(|e| advise(job, e))?
-            }
-            JobKind::Restore => self.restore(applier, &view, job, snapshot).map_err(|e| advise(job, e))?,
+            JobKind::Restore if self.state == JobState::Forced => self.force_restore(applier, &view, job, snapshot)?,
+            JobKind::Restore => self.restore(applier, &view, job, snapshot)?,
             _ if job.creates_volume() => self.clone_volume(applier, &view, job, snapshot)?,
             _ => self.clone_directory(applier, job, snapshot)?,
         };
@@ -330,4 +335,21 @@ fn confine(
         applier.confine(job.project, nested.chain(dissolved).collect(), u128::from_str_radix(&job.id, 16)?);
     }
     Ok(())
+}
+
+#[test]
+fn a_restore_gives_up_after_minutes_on_a_full_disk_without_progress() {
+    use brickraft_vocabulary::snapshot::Cut;
+    let snapshot = SnapshotRecord::new("v", NewSnapshot::new("s", "/", Origin::User), Cut(1), Default::default());
+    let (mut job, full) =
+        (Job::new(JobKind::Restore, &snapshot, Default::default(), (1, 0)), ApplyError::Failed("write".into(), Errno::ENOSPC).into());
+    let mut gives_up_at = |now_s, bytes| {
+        job.progress.bytes = bytes;
+        gives_up(&mut job, &full, now_s)
+    };
+    let (first, second) = (1000 + FULL_DISK_S, 1000 + 2 * FULL_DISK_S);
+    assert_eq!(
+        [gives_up_at(1000, 0), gives_up_at(first - 1, 0), gives_up_at(first, 7), gives_up_at(second, 7)],
+        [false, false, false, true]
+    );
 }
