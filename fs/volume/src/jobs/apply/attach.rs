@@ -11,6 +11,7 @@ use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_NOREPLA
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::snapshot::Object;
 use brickraft_vocabulary::snapshot::layout::revive;
+use brickraft_vocabulary::stripe::is_chunk;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -81,7 +82,7 @@ fn link_all(target: &mut Target, links: &[Link], is_ordered: bool) -> Res<Vec<(F
                 (_, Err(Errno::EEXIST)) => Err(Errno::EEXIST),
                 (_, Err(e)) => return Err(name_error(link.name.0, &link.name.1, e)),
                 (Fop::Lookup { .. }, Ok(found)) if found.object() != Some(link.gfid) => Err(Errno::EEXIST),
-                (Fop::Link { .. }, Ok(Reply::Attr(attr))) if attr.nlink > 1 => Ok(None),
+                (Fop::Link { .. }, Ok(Reply::Attr(attr))) if attr.nlink > 1 && !is_chunk(link.gfid) => Ok(None),
                 (_, Ok(Reply::Attr(attr))) if attr.size == 0 => Ok(Some(Base::Empty)),
                 (_, Ok(_)) => Ok(Some(Base::Unknown)),
             };

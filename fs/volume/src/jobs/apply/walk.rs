@@ -9,6 +9,7 @@ use super::{ApplyError, Observer, Plan, Res, Source, attach, comparison, detach,
 use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::snapshot::{Cut, Object, query};
+use brickraft_vocabulary::stripe::is_chunk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -250,7 +251,8 @@ impl<'a> Run<'a> {
         }
         let objects: Vec<Gfid> = names.values().map(|(gfid, _)| *gfid).collect();
         let in_both = objects.iter().zip(self.source.exist(other, &objects)?).filter(|(_, exists)| *exists).map(|(gfid, _)| *gfid);
-        let kept: BTreeSet<Gfid> = in_both.filter(|gfid| !self.cursor.absent.contains(gfid)).collect();
+        // A chunk has a name only if it has lost its file. If that file comes back, it needs the chunk with all its content.
+        let kept: BTreeSet<Gfid> = in_both.filter(|gfid| !self.cursor.absent.contains(gfid) && !is_chunk(*gfid)).collect();
         let present = self.target.has(kept.iter().copied().filter(|_| attaches))?;
         if present.contains(&false) {
             // Once they are created, only the cursor can tell that they need all their content.
