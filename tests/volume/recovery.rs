@@ -274,6 +274,8 @@ fn quotas_and_schedules_come_back_from_the_bricks() {
     let check = |site: &Site| {
         site.says("WELL");
         let all = site.sh(2, "brickraft volume snapshot schedule list; brickraft volume snapshot config rep");
+        assert!(!all.contains("dropped") && !site.sh(2, "brickraft volume quota rep list").contains("/team/y"), "{all}");
+        assert_eq!(site.sh(2, "brickraft volume snapshot list rep | grep y_GMT").lines().count(), 1, "the schedule has run again");
         assert!(all.contains("rep/team") && all.contains("snap-max-hard-limit : 77"), "{all}");
         site.mounted("rep", |mnt| {
             let is_refused =
@@ -284,16 +286,19 @@ fn quotas_and_schedules_come_back_from_the_bricks() {
             fs::remove_file(mnt.join("team/large")).expect("remove");
         });
     };
-    site.mounted("rep", |mnt| fs::create_dir_all(mnt.join("team/x/inner")).expect("mkdir"));
+    site.mounted("rep", |mnt| ["team/x/inner", "team/y"].map(|dir| fs::create_dir_all(mnt.join(dir)).expect("mkdir")));
     site.sh(2, "brickraft volume quota rep enable && brickraft volume quota rep limit-usage /team 1MB");
-    wait_for_copies(&site, "/team");
+    site.sh(2, "brickraft volume quota rep limit-usage /team/y 1MB && brickraft volume snapshot schedule add dropped rep yearly --keep 1");
+    wait_for_copies(&site, "dropped");
     let members = site.save_snapshot();
+    site.sh(2, "brickraft volume quota rep remove /team/y && brickraft volume snapshot schedule delete dropped");
     site.sh(2, "brickraft volume quota rep limit-usage /team 100MB && brickraft volume quota rep limit-usage /team/x/inner 1MB");
     site.sh(
         2,
         "brickraft volume snapshot config rep snap-max-hard-limit 77 && brickraft volume snapshot schedule add y rep/team yearly --keep 2",
     );
-    wait_for_copies(&site, "yearly");
+    wait_for_copies(&site, r#""name":"y""#);
+    site.sh(2, "timeout 60 sh -c 'until brickraft volume snapshot list rep | grep y_GMT; do sleep 0.2; done'");
 
     site.restore_snapshot(&members);
     site.says("brickraft volume recover rep");

@@ -4,6 +4,7 @@
 //! generation shows that the store was restored from a backup. Nothing is overwritten then, and `status` asks for a recovery.
 
 use super::projects::records::{Edits, ProjectRecords};
+use super::schedules::cron::Cron;
 use crate::names::check_brick_path;
 use crate::node::context::failure::Permanent;
 use crate::node::context::{BATCH_MAX, Change, Context, DiskCalls, Disks, Expect, PEER_ANSWER, Progress, Worker, clock_s, value};
@@ -225,19 +226,29 @@ impl NewerCopy {
         format!("from the bricks: {quotas} quotas, {} snapshot schedules, and the snapshot settings", self.policies.schedules.len())
     }
 
-    /// Adds its policies to the store's, which they override. The version comes last, so that it can be repeated.
+    /// Replaces the store's policies. The version comes last, so that it can be repeated.
     pub async fn apply(&self, cx: &Context, volume_id: &str) -> Result<()> {
         let (Policies { projects, schedules, config }, view) = (&self.policies, cx.cluster.read().await?);
         let stored = Policies::of(&view, volume_id);
-        let differing = schedules.iter().filter(|schedule| !stored.schedules.contains(schedule));
-        let mut changes = Vec::from_iter(differing.map(|it| Change::put(it.key(), &Schedule { next: clock_s(), ..it.clone() })));
-        changes.extend((config.or(stored.config) != stored.config).then(|| Change::put(config_key(volume_id), &config.or(stored.config))));
+        let removed = stored.schedules.iter().filter(|old| schedules.iter().all(|new| new.name != old.name));
+        let mut changes = Vec::from_iter(removed.map(|old| Change::Delete(old.key())));
+        for schedule in schedules.iter().filter(|schedule| !stored.schedules.contains(schedule)) {
+            // A run at once would expire a snapshot from before the disaster.
+            let (last, next) = (Some(clock_s()), Cron::parse(&schedule.when)?.next(clock_s()));
+            changes.push(Change::put(schedule.key(), &Schedule { last, next, ..schedule.clone() }));
+        }
+        changes.extend((*config != stored.config).then(|| Change::put(config_key(volume_id), config)));
         drop(view);
         while !changes.is_empty() {
             cx.cluster.commit(&[], changes.split_off(changes.len().saturating_sub(BATCH_MAX))).await?;
         }
         let mut copied = Projects::default();
         projects.iter().for_each(|project| copied.set(ProjectId::of(project.dir), Some(project.clone())));
+        let lift = |all: &Projects| {
+            let removed = all.iter().filter(|(id, old)| old.limits().is_some() && copied.get(*id).and_then(Project::limits).is_none());
+            Ok(removed.map(|(id, old)| (id, Some(Project { bytes: None, objects: None, ..old.clone() }))).collect())
+        };
+        ProjectRecords::default().edit(cx, volume_id, lift).await?;
         // Background jobs remove the limits of directories that are gone, so each is set only once.
         for batch in Vec::from_iter(projects.iter().filter(|project| project.limits().is_some())).chunks(BATCH_MAX / 4) {
             let plan = |all: &Projects| Ok(batch.iter().flat_map(|project| edits(all, &copied, project)).collect());
