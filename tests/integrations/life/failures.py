@@ -12,7 +12,7 @@ import users
 from judge import check_refusal, require
 from layouts import copies, with_copies
 from life import Life, step
-from sites import Brick, Site, cut
+from sites import DISK_BYTES, Brick, Site, cut
 from specimens import sync
 
 
@@ -71,19 +71,17 @@ def cut_power(life: Life) -> None:
 def plant(life: Life) -> tuple[str, bytes]:
     """Writes a new file, and returns its name and data."""
     name, data = life.source.unique("photo"), life.rng.randbytes(100_000)
-    for root in [life.source.point, life.source.model.files]:
-        users.write(root / name, data)
-    users.sync_all(life.source.point, life.source.model.files)
+    life.write(name, data)
     return name, data
 
 
 def holders(site: Site, data: bytes) -> dict[Brick, Path]:
-    """The file with this content on each brick that has it."""
+    """The file that begins with this content, on each brick that has it. It may hold a snapshot's old blocks."""
     paths = ((brick, Path(top, name)) for brick in site.bricks() for top, _, names in os.walk(brick.path) for name in names)
     found = {}
     for brick, path in paths:
         try:
-            if not path.is_symlink() and path.stat().st_size == len(data) and path.read_bytes() == data:
+            if not path.is_symlink() and path.stat().st_size < 4 * len(data) and path.read_bytes().startswith(data):
                 found[brick] = path
         except FileNotFoundError:
             continue
@@ -121,30 +119,51 @@ def rot_all_copies(life: Life) -> None:
         check_refusal("reading a file without a good copy", (mount / name).read_bytes, errno.EIO)
     require(name in (said := site.refused("volume", "geo-replication", site.name, "sync")), f"the round does not name {name}: {said}")
     site.wait_for(f"`status` to name {name}", lambda: name in str(advice.status(site)), 1)
-    for root in [site.point, site.model.files]:
-        (root / name).unlink()
-    life.work()
+    life.remove(name)
     life.sync()
     life.sync()
 
 
 @step()
+def restore_damaged_snapshot(life: Life) -> None:
+    """The restore brings back all else, and names the file."""
+    site, (name, data) = life.source, plant(life)
+    snapshot = life.take_snapshot(site, "")
+    life.write(name, data[::-1])
+    for path in holders(site, data).values():
+        rot(path)
+    before = site.model.state()
+    require(name in (said := site.refused("volume", "snapshot", "restore", snapshot)), f"the restore does not name {name}: {said}")
+    site.model.become(site.model.snapshots[snapshot])
+    life.adopt(site, "before-restore-", before)
+    life.remove(name)
+    life.delete_snapshot(site, snapshot)
+
+
+@step()
+def fill_source(life: Life) -> None:
+    """A user writes until the disks are full, and then removes that file."""
+    site, block = life.source, life.rng.randbytes(1 << 20)
+
+    def write_without_end() -> None:
+        for offset in range(0, len(site.layout) * DISK_BYTES, len(block)):
+            users.write(site.point / "flood", block, offset)
+            sync(site.point / "flood")
+
+    with site.filled(16 << 20):
+        check_refusal("writing to full disks", write_without_end, errno.ENOSPC)
+        (site.point / "flood").unlink()
+        judge.check_mounts(site)
+
+
+@step()
 def fill_target(life: Life) -> None:
     """A round finds the disks full. Mounts still show the last one, and it goes on once there is room."""
-    site = life.target
-    for brick in site.bricks():
-        room = os.statvfs(brick.disk)
-        site.run("fallocate", f"--length={room.f_bavail * room.f_frsize - (256 << 10)}", brick.disk / "filler")
-    for _ in range(10):
-        plant(life)
-    life.source.geo("start")
-    site.wait_for("the round to fail", lambda: life.source.ask("volume", "geo-replication", "status")[0]["error"], 1)
-    life.source.geo("stop")
-    judge.check_mounts(site)
-    for brick in site.bricks():
-        (brick.disk / "filler").unlink()
-    for path in list(life.source.model.files.glob("photo-*")):
-        for root in [life.source.point, life.source.model.files]:
-            (root / path.name).unlink()
-    life.work()
+    with life.target.filled(256 << 10):
+        life.write("large", life.rng.randbytes(3 << 20))
+        life.start_rounds()
+        life.source.wait_for("the round to fail", lambda: life.source.ask("volume", "geo-replication", "status")[0]["error"], 1)
+        life.source.geo("stop")
+        judge.check_mounts(life.target)
+    life.remove("large")
     life.sync(after_fault=True)

@@ -83,10 +83,13 @@ def check_copies(site: Site) -> None:
         compare(f"the copy on {' '.join(map(str, bricks))}", export, expected)
 
 
+def quotas(site: Site) -> dict[str, int]:
+    return {it["path"][1:]: it["bytes"]["hard"] for it in site.ask("volume", "quota", site.name, "list") if it["bytes"]}
+
+
 def check_quotas(site: Site) -> None:
     if site.model.quotas:
-        found = {it["path"][1:]: it["bytes"]["hard"] for it in site.ask("volume", "quota", site.name, "list") if it["bytes"]}
-        require(found == site.model.quotas, f"{site.name} has the quotas {found}, not {site.model.quotas}")
+        require((found := quotas(site)) == site.model.quotas, f"{site.name} has the quotas {found}, not {site.model.quotas}")
 
 
 def check_site(site: Site) -> None:

@@ -47,6 +47,14 @@ def with_copies(life: Life, fits: Callable[[Site], object] = lambda _: True) -> 
     return site
 
 
+def with_groups(site: Site) -> Site:
+    """Gives it a second group if need be."""
+    if len(site.layout) == 1:
+        add_group(site)
+        site.volume("rebalance", "start", "--wait")
+    return site
+
+
 def meanwhile(life: Life, site: Site) -> None:
     """What happens during a rebalance. Rounds wait for that of a target."""
     life.work()
@@ -71,7 +79,7 @@ def grow(life: Life) -> None:
 
 @step(*(f"volume remove-brick {verb}" for verb in ["start", "stop", "status", "commit"]))
 def shrink(life: Life) -> None:
-    site = life.pick(lambda site: len(site.layout) > 1)
+    site = with_groups(life.pick())
     group = life.rng.choice(site.layout)
     site.volume("remove-brick", *group, "start")
     site.volume("remove-brick", *group, "stop")

@@ -11,6 +11,7 @@ import judge
 import users
 from model import TENANTS, State
 from sites import Site, join
+from specimens import describe
 
 SNAPSHOTS_MAX = 4
 
@@ -83,16 +84,39 @@ class Life:
     def work(self, count: int = 8) -> None:
         users.work(self.rng, self.source.point, self.source.model.files, count, self.source.work / "commands.txt")
 
-    def change(self, site: Site) -> None:
-        """Changes that site's files."""
+    def write(self, name: str, data: bytes) -> None:
+        """Writes a file in the source's root, where the users' work leaves it alone, and goes on with that work."""
+        for root in [self.source.point, self.source.model.files]:
+            users.write(root / name, data)
         self.work()
-        if site is self.target:
+
+    def remove(self, name: str) -> None:
+        """The reverse, also for a directory."""
+        for root in [self.source.point, self.source.model.files]:
+            self.source.run("rm", "-r", root / name)
+        self.work()
+
+    def change(self, site: Site) -> None:
+        """Changes that site's files and snapshots, also while one of its copies is away."""
+        self.work()
+        if site is self.target or self.chance(0.3):
             self.sync(after_fault=True)
+        if site.model.snapshots and self.chance(0.3):
+            self.delete_snapshot(site, self.rng.choice(list(site.model.snapshots)))
+        if self.chance(0.3):
+            self.take_snapshot(site)
+        self.work(4)
 
     def sync(self, *words: str, after_fault: bool = False) -> None:
         """`words` are another command that ends with a complete round."""
         (self.source.insist if after_fault else self.source.do)("volume", "geo-replication", self.source.name, *words or ["sync"])
         self.received()
+        if not after_fault:
+            judge.compare("the target's mount, just after a round,", self.target.point, describe(self.target.model.files))
+
+    def start_rounds(self) -> None:
+        self.source.geo("config", "interval", "1s")
+        self.source.geo("start")
 
     def received(self) -> None:
         """The target should now have all that the source has."""

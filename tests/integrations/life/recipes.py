@@ -2,16 +2,25 @@
 
 import shutil
 import signal
+import time
 
 import advice
 import judge
 import replication
+from administration import set_quota
 from judge import compare, require
-from layouts import add_group, copies, remove_copy, with_copies
+from known import KNOWN_FAILURES
+from layouts import copies, remove_copy, with_copies, with_groups
 from life import Life, step
 from model import copy
 from sites import Brick, Site
+from snapshots import add_schedule
 from specimens import describe
+
+# Bricks get their copy of quotas and schedules "a few seconds after each change".
+POLICY_SECONDS = 5
+# They record how far their data goes within about half a second.
+POSITION_SECONDS = 2
 
 
 def has_three_servers(site: Site) -> bool:
@@ -74,21 +83,23 @@ def lost_majority(life: Life) -> None:
     site.volume("recover")
 
 
-def set_quotas_again(life: Life, site: Site) -> None:
-    """As docs/tenants.md asks after a recovery. A target gets them with the next round."""
-    if site is life.source:
-        site.volume("quota", "disable", check=False)
-        if site.model.quotas:
-            site.volume("quota", "enable")
-        for tenant, limit in site.model.quotas.items():
-            site.volume("quota", "limit-usage", f"/{tenant}", limit)
+def prepare_loss_of_store(life: Life, site: Site) -> str:
+    """Makes changes that no backup has, and returns the name of a new schedule."""
+    if site is life.source and life.chance():
+        set_quota(life)
+    life.change(site)
+    schedule = add_schedule(life, site)
+    time.sleep(POLICY_SECONDS)
+    return schedule
 
 
-def go_on_with_other_store(life: Life, site: Site) -> None:
-    advice.follow(site, lambda verdict: all(replication.is_about_session(it) for it in verdict["findings"] if it["severity"] != "note"))
+def go_on_with_other_store(life: Life, site: Site, schedule: str) -> None:
+    advice.follow(site, replication.is_well_but_for_session)
     judge.eventually(site.patience, lambda: judge.check_snapshot_names(site))
     judge.check_mounts(site)
-    set_quotas_again(life, site)
+    site.snapshot("schedule", "delete", schedule)
+    if site is life.source:
+        judge.check_quotas(site)
     replication.reconnect(life)
 
 
@@ -96,7 +107,10 @@ def go_on_with_other_store(life: Life, site: Site) -> None:
 def old_store(life: Life) -> None:
     site = life.pick()
     site.back_up_store()
-    life.change(site)
+    schedule = prepare_loss_of_store(life, site)
+    if site is life.target and "old-store-at-target" in KNOWN_FAILURES:
+        site.backups.clear()
+        site.back_up_store()
     backup = life.rng.choice(site.backups)
     print(f"      from {backup.name}")
     site.do("snapshot", "status", backup)
@@ -108,15 +122,16 @@ def old_store(life: Life) -> None:
         site.do("snapshot", "restore", backup, *flags, f"--initial-cluster={members}", on=host)
     site.boot(*site.pool)
     site.insist("cluster", "secure")
-    # The records may know none of today's bricks.
+    # The records may know only bricks whose disks are gone.
     if site.attempt("volume", "recover", site.name).returncode:
+        print("      the bricks have to be named")
         site.volume("recover", *site.bricks())
-    go_on_with_other_store(life, site)
+    go_on_with_other_store(life, site, schedule)
 
 
 @step("volume recover")
 def no_store(life: Life) -> None:
-    site = life.pick()
+    schedule = prepare_loss_of_store(life, site := life.pick())
     with site.unmounted():
         site.end(*site.pool)
         site.empty(*site.pool)
@@ -126,13 +141,19 @@ def no_store(life: Life) -> None:
         site.volume("recover", life.rng.choice(site.bricks()))
         site.insist("cluster", "secure")
     site.backups.clear()
-    go_on_with_other_store(life, site)
+    go_on_with_other_store(life, site, schedule)
 
 
 def back_up_brick(site: Site, brick: Brick) -> None:
-    site.end(brick.host, how=signal.SIGTERM)
+    """As of one moment."""
+    site.servers[brick.host].send_signal(signal.SIGSTOP)
     copy(brick.path, brick.disk.with_suffix(".backup"))
+    site.servers[brick.host].send_signal(signal.SIGCONT)
     advice.follow(site)
+
+
+def epochs(site: Site) -> list[int]:
+    return site.ask("volume", "status", site.name)[0]["epochs"]
 
 
 def restore_brick(brick: Brick) -> None:
@@ -151,7 +172,8 @@ def brick_from_backup(life: Life) -> None:
         site.end(brick.host)
         return restore_brick(brick)
     with site.unmounted():
-        site.end(*site.pool, how=signal.SIGTERM)
+        time.sleep(POSITION_SECONDS)
+        site.end(*site.pool, how=life.rng.choice([signal.SIGTERM, signal.SIGKILL]))
         restore_brick(brick)
         newer = next(other.host for other in group if other != brick)
         site.boot(*(host for host in site.pool if host != newer))
@@ -176,12 +198,17 @@ def with_one_pair(life: Life) -> Site:
 def diverged_copies(life: Life) -> None:
     site = with_one_pair(life)
     old, newer = life.rng.sample(site.layout[0], 2)
-    then = site.model.state()
-    back_up_brick(site, old)
-    life.work()
+    # A copy from an earlier epoch would not serve.
+    then, epoch = None, None
+    while epoch != epochs(site):
+        then, epoch = site.model.state(), epochs(site)
+        back_up_brick(site, old)
+        life.work()
+        time.sleep(POSITION_SECONDS)
     kept = site.model.state()
     with site.unmounted():
-        site.end(*site.pool, how=signal.SIGTERM)
+        # An orderly stop would record that one copy has left.
+        site.end(*site.pool)
         restore_brick(old)
         site.boot(*(host for host in site.pool if host != newer.host))
         site.model.become(then)
@@ -222,10 +249,7 @@ def only_a_stale_copy(life: Life) -> None:
 @step("volume remove-brick force")
 def lost_group(life: Life) -> None:
     """At the target, which gets the files again. Its own snapshots have lost theirs for good."""
-    if len((site := life.target).layout) == 1:
-        add_group(site)
-        site.volume("rebalance", "start", "--wait")
-    life.change(site)
+    life.change(site := with_groups(life.target))
     for name in list(site.model.snapshots):
         life.delete_snapshot(site, name)
     with site.unmounted():

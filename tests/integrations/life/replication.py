@@ -1,13 +1,17 @@
 """Steps with geo-replication: rounds, their interruption, and changes of direction."""
 
 import json
+import os
 import time
+from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 import advice
 import judge
 from judge import compare, eventually, require
 from life import Life, step
+from model import copy
 from sites import LINK, Site, cut
 from specimens import describe
 
@@ -58,9 +62,8 @@ def reconnect(life: Life) -> None:
 @step(*commands("start", "pause", "resume", "stop", "config", "status"))
 def timed_rounds(life: Life) -> None:
     source, target = life.sites()
-    source.geo("config", "interval", "1s")
     source.geo("config", "repair-interval", life.rng.choice(["off", "2s"]))
-    source.geo("start")
+    life.start_rounds()
     life.work()
     source.geo("pause")
     life.work()
@@ -85,24 +88,31 @@ def compare_sites(life: Life) -> None:
     judge.check_read_only(life.target)
 
 
+@step()
+def read_at_target(life: Life) -> None:
+    """An open file keeps the content of its round."""
+    life.write("report", data := life.rng.randbytes(1 << 20))
+    life.sync(after_fault=True)
+    with open(life.target.point / "report", "rb", buffering=0) as file:
+        start = file.read(100)
+        life.write("report", data[::-1])
+        life.sync()
+        life.remove("report")
+        life.sync()
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        require(start + file.readall() == data, "a reader at the target has got data of another round")
+    life.sync()
+
+
 def begin_slow_round(life: Life) -> None:
     """Returns in the middle of a round that needs half a minute. Mounts of the target do not show it."""
     source, target = life.sites()
-    data = life.rng.randbytes(4 << 20)
-    for root in [source.point, source.model.files]:
-        (root / "slow").write_bytes(data)
-    life.work()
+    life.write("slow", life.rng.randbytes(4 << 20))
     source.geo("config", "bandwidth-limit", "128KB")
-    source.geo("start")
+    life.start_rounds()
     target.wait_for("a round", lambda: (session(target) or {})["in_round"], 0.3)
     time.sleep(life.rng.uniform(0, 3))
     compare("the target during a round", target.point, describe(target.model.files))
-
-
-def remove_slow_file(life: Life) -> None:
-    for root in [life.source.point, life.source.model.files]:
-        (root / "slow").unlink(missing_ok=True)
-    life.work()
 
 
 @step()
@@ -117,7 +127,7 @@ def interrupt_round(life: Life) -> None:
     life.source.insist("volume", "geo-replication", life.source.name, "config", "bandwidth-limit", "off")
     stop(life)
     life.check()
-    remove_slow_file(life)
+    life.remove("slow")
 
 
 @step(*commands("demote", "promote"))
@@ -144,7 +154,8 @@ def disaster(life: Life) -> None:
     with cut(old, LINK):
         if is_down:
             old.end(*old.pool)
-        new.geo("promote", "force")
+        with new.filled(64 << 10) if life.chance(0.3) else nullcontext():
+            new.geo("promote", "force")
         life.source, life.target = new, old
         judge.check_mounts(new)
         life.work()
@@ -169,3 +180,37 @@ def new_session(life: Life) -> None:
     before = set(life.target.model.snapshots)
     life.sync()
     require(set(life.target.model.snapshots) - before, "no snapshot has the files that the first round has replaced")
+
+
+@step()
+def ship_disks(life: Life) -> None:
+    """The target is deleted, and seeded with the bricks of a clone."""
+    source, target = life.sites()
+    for site in life.sites():
+        site.geo("delete", "force")
+    with target.unmounted():
+        target.snapshot("delete", "volume", target.name)
+        target.model.snapshots.clear()
+        target.volume("stop")
+        target.insist("volume", "delete", target.name)
+        target.discard(*target.bricks())
+        source.snapshot("clone", target.name, name := life.take_snapshot(source, ""))
+        source.do("volume", "start", target.name)
+        advice.follow(source)
+        source.do("volume", "stop", target.name)
+        target.layout, copies = [], len(source.layout[0])
+        shipped = [Path(brick["name"].split(":")[1]) for brick in source.ask("volume", "info", target.name)[0]["bricks"]]
+        for _ in shipped[::copies]:
+            target.layout.append(target.new_group(copies))
+        for path, brick in zip(shipped, target.bricks()):
+            copy(path, brick.path)
+        source.do("volume", "delete", target.name)
+        source.run("rm", "-r", *shipped)
+        target.volume("recover", *target.bricks())
+        target.model.become(source.model.snapshots[name])
+        target.backups.clear()
+        advice.follow(target)
+    judge.check_mounts(target)
+    life.work()
+    create_session(life)
+    life.sync()

@@ -78,7 +78,9 @@ class Site(Cluster):
         """Runs on the server `name`, or else on the site's client."""
         host, words = (name, (*words, *self.server_flags)) if Path("/run/netns", name).exists() else (self.client, words)
         typed.append(list(map(str, words[1:])))
-        return super().spawn(name, "nsenter", f"--net=/run/netns/{host}", *words)
+        # `status` may call a server by its host name.
+        named = ["unshare", "--uts", "sh", "-c", 'echo "$0" >/proc/sys/kernel/hostname && exec "$@"', host]
+        return super().spawn(name, "nsenter", f"--net=/run/netns/{host}", *named, *words)
 
     def force_new_cluster(self, server: str) -> None:
         """Starts a server as a cluster of its own."""
@@ -187,6 +189,16 @@ class Site(Cluster):
         fcntl.ioctl(descriptor, FS_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
         os.close(descriptor)
 
+    @contextmanager
+    def filled(self, free_bytes: int) -> Iterator[None]:
+        """Another program takes the rest of each disk meanwhile."""
+        for brick in self.bricks():
+            room = os.statvfs(brick.disk)
+            self.run("fallocate", f"--length={room.f_bavail * room.f_frsize - free_bytes}", brick.disk / "filler")
+        yield
+        for brick in self.bricks():
+            (brick.disk / "filler").unlink()
+
     def discard(self, *bricks: Brick) -> None:
         """Throws their disks away, also if they are in use."""
         for brick in bricks:
@@ -213,7 +225,8 @@ class Site(Cluster):
         """`path` is what follows the colon, by default the volume."""
         point.mkdir(exist_ok=True)
         source, joined = f"{','.join(self.pool)}:{path or self.name}", ",".join(["noio_uring", f"op-timeout={self.patience}", *options])
-        process = self.mounted[point] = self.spawn(f"mounts-{self.name}", self.program, "mount", "--foreground", source, point, "-o", joined)
+        process = self.spawn(f"mounts-{self.name}", self.program, "mount", "--foreground", source, point, "-o", joined)
+        self.mounted[point] = process
         self.wait_for(f"the mount of {source}", lambda: is_mounted(point) or process.poll() is not None)
         if process.returncode is not None:
             raise Failure(f"{source} cannot be mounted")

@@ -6,6 +6,7 @@ import advice
 import judge
 import users
 from judge import compare, eventually, require
+from known import KNOWN_FAILURES
 from life import Life, step
 from model import copy
 from sites import Site
@@ -57,16 +58,15 @@ def clone_to_directory(life: Life) -> None:
     if life.chance():
         life.sync(after_fault=True)
     life.check()
-    for root in [site.point, site.model.files]:
-        site.run("rm", "-r", root / directory)
-    users.sync_all(site.point, site.model.files)
+    life.remove(directory)
 
 
 @step("volume snapshot clone", "volume start", "volume stop", "volume delete")
 def clone_to_volume(life: Life) -> None:
     site = life.pick()
     name = life.take_snapshot(site, "")
-    life.change(site)
+    life.work()
+    life.sync()
     site.snapshot("clone", clone := site.unique("trial"), name)
     site.do("volume", "start", clone)
     with site.new_mount(clone) as mount:
@@ -93,14 +93,20 @@ def browse_snapshot(life: Life) -> None:
             require(named & set(path.split("/")), f"{path} has changed since {name}, but the diff is:\n{said}")
 
 
-@step("volume snapshot schedule add", "volume snapshot schedule list", "volume snapshot schedule delete", "volume snapshot config")
-def schedule(life: Life) -> None:
-    site = life.pick()
-    site.snapshot("config", site.name, "snap-max-hard-limit", life.rng.randrange(50, 200))
+def add_schedule(life: Life, site: Site) -> str:
+    """Returns its name, once it has taken its first snapshot."""
     site.snapshot("schedule", "add", name := site.unique("yearly"), site.name, "yearly", "--keep=1")
     life.maybe_crash(site)
     advice.follow(site)
     site.wait_for("the schedule's first snapshot", lambda: life.adopt(site, name, site.model.state()), 1)
+    return name
+
+
+@step("volume snapshot schedule add", "volume snapshot schedule list", "volume snapshot schedule delete", "volume snapshot config")
+def schedule(life: Life) -> None:
+    site = life.pick()
+    site.snapshot("config", site.name, "snap-max-hard-limit", life.rng.randrange(50, 200))
+    name = add_schedule(life, site)
     require(name in site.snapshot("schedule", "list"), f"the schedule {name} is not shown")
     site.snapshot("schedule", "delete", name)
 
@@ -108,15 +114,11 @@ def schedule(life: Life) -> None:
 @step("volume snapshot create", "volume snapshot delete")
 def free_space(life: Life) -> None:
     """Each round also ends with this step."""
-    ballast = life.rng.randbytes(BALLAST_BYTES)
-    for root in [life.source.point, life.source.model.files]:
-        users.write(root / "ballast", ballast)
+    life.write("ballast", life.rng.randbytes(BALLAST_BYTES))
     life.sync()
     for site in life.sites():
         life.take_snapshot(site, "")
-    for root in [life.source.point, life.source.model.files]:
-        (root / "ballast").unlink()
-    life.work()
+    life.remove("ballast")
     for site in life.sites():
         for name in life.rng.sample(list(site.model.snapshots), len(site.model.snapshots)):
             life.delete_snapshot(site, name)
@@ -124,5 +126,11 @@ def free_space(life: Life) -> None:
     # The target keeps the round before the last.
     life.sync(after_fault=True)
     life.sync(after_fault=True)
-    for site in life.sites():
-        eventually(site.patience, lambda: judge.check_space(site))
+
+    def check_space() -> None:
+        if "late-deletion" in KNOWN_FAILURES:
+            life.sync(after_fault=True)
+        for site in life.sites():
+            judge.check_space(site)
+
+    eventually(life.source.patience, check_space)
