@@ -1,5 +1,13 @@
 //! Geo-replication between two clusters, with the commands of docs/geo-replication.md as they are printed.
 
+mod bandwidth;
+mod failover;
+mod old_store;
+mod readers;
+mod repair;
+mod rot;
+mod spread;
+
 use crate::access::{credential, refused};
 use crate::lab::{HEAL, Host, Lab};
 use crate::support::{run, text, wait_for};
@@ -58,7 +66,10 @@ fn tree(host: &Host, volume: &str) -> String {
 
 /// `rep` on h1 with three groups, mounted, and its target `copy` on h2 with two. Only `sync` starts rounds.
 fn two_sites() -> Lab {
-    let mut lab = Lab::of(2);
+    two_sites_in(Lab::of(2))
+}
+
+fn two_sites_in(mut lab: Lab) -> Lab {
     lab.hosts.iter_mut().for_each(Host::start);
     let [h1, h2] = &lab.hosts[..] else { panic!("two hosts") };
     create_volume(h1, "rep", 3);
@@ -88,6 +99,14 @@ fn begin_slow_round(lab: &Lab, file: &str) -> String {
     });
     geo(h1, "rep config interval 1h");
     source
+}
+
+/// Runs a command that must fail, and returns its message.
+#[track_caller]
+fn failure(host: &Host, line: &str) -> String {
+    let output = host.output(&words(&format!("volume geo-replication {line}")));
+    assert!(!output.status.success(), "{line}: {output:?}");
+    text(&output.stderr)
 }
 
 fn unthrottle(host: &Host) {
@@ -217,18 +236,27 @@ fn rounds_resume_and_the_credential_can_only_receive() {
 #[test]
 fn a_target_that_has_lost_a_group_does_not_pass_for_a_whole_copy() {
     let mut lab = two_sites();
+    sh(&lab.hosts[0], "mnt", "for n in $(seq 24); do mkdir d$n; setfattr -n user.brickraft.spread -v 1 d$n; echo $n > d$n/f; done");
+    sh(&lab.hosts[0], "mnt", "for n in 1 2 3 4; do for at in 0 4 8; do echo old | dd of=d$n/striped bs=1M seek=$at; done; done");
+    geo(&lab.hosts[0], "rep sync");
     lab.hosts[1].kill();
-    sh(&lab.hosts[1], "disk", "rm -r copy1");
+    sh(&lab.hosts[1], "disk", "find copy1 -name f -type f | grep .; rm -r copy1");
     lab.hosts[1].start();
     let [h1, h2] = &lab.hosts[..] else { panic!("two hosts") };
     let drop_group = || h2.output(&["volume", "remove-brick", "copy", &h2.brick_name("copy1"), "force"]).status.success().then_some(());
     wait_for("the removal of the group", HEAL, drop_group);
     let reports_loss = |status: &Value| status["error"].as_str().is_some_and(|error| error.contains("has lost files"));
     until(h2, "the target's report", reports_loss);
-    geo(h1, "rep config interval 1s");
-    until(h1, "the source's report", reports_loss);
     refused(h2, &words("volume geo-replication copy promote"), "has lost files");
-    assert_eq!(geo(h2, "copy promote force")["role"], "source");
+
+    // Only a comparison finds the unchanged files. Chunks that have outlived their heads are out of date.
+    sh(h1, "mnt", "for f in d*/striped a/big; do for at in 4 8; do echo new | dd of=$f bs=1M seek=$at conv=notrunc,fsync; done; done");
+    let written = tree(h1, "rep");
+    geo(h1, "rep sync");
+    assert_eq!(tree(h2, "copy"), written);
+    geo(h1, "rep demote");
+    assert_eq!(geo(h2, "copy promote")["role"], "source");
+    h2.ok(&words("volume check copy"));
 }
 
 #[test]
@@ -242,7 +270,7 @@ fn a_volume_of_the_same_cluster_is_a_target_until_its_session_is_deleted() {
     sh(host, "mnt", "echo content > f; echo x > g; chmod 600 f; sync f g; brickraft volume set rep server.root-squash on");
     let refuses = |cases: &[(&str, &str)]| cases.iter().for_each(|(line, why)| refused(host, &words(&format!("volume {line}")), why));
     refuses(&[
-        ("geo-replication copy h1::rep create", "not empty"),
+        ("geo-replication copy h1::rep create", "not empty; to replace its files, run there: brickraft volume geo-replication rep accept"),
         ("geo-replication copy h1::copy create", "its own target"),
         ("geo-replication rep h1:copy create", "not HOST::VOLUME"),
         ("geo-replication rep start", "no geo-replication session"),

@@ -152,6 +152,31 @@ fn bricks_that_were_replaced_after_the_snapshot_are_followed() {
 }
 
 #[test]
+fn a_replaced_brick_is_preferred_to_its_half_healed_replacement() {
+    let (old, mut view) = (store(&[&[1, 2]]), store(&[&[1, 3]]));
+    let healing = view.group("v", 0).and_then(|config| config.without(&[3])).expect("1 stays");
+    put(&mut view, &group_key("v", 0), &healing);
+    // The replacement has received the latest changes, but not all old files.
+    let replacement = |held| {
+        with(disk(3, &view, healing.epoch, &[(1, 20)]), |disk| {
+            let mut history = json!(disk.history);
+            history["healing"] = true.into();
+            (disk.held, disk.history) = (held, serde_json::from_value(history).expect("a history"));
+        })
+    };
+    let replaced = || disk(2, &old, 4, &[(1, 9)]);
+
+    let recovery = plan("v", &view, &[unreachable(1), replacement(0), replaced()]).expect("a plan");
+    assert_eq!((&recovery.volume.groups, actions(&recovery)), (&vec![vec![2, 3]], vec![Action::Source, Action::Overwrite]));
+    assert!(recovery.report.losses.concat().contains("h3:/b has changes that h2:/b lacks"), "{recovery:?}");
+
+    let source = |found: &[Found]| plan("v", &view, found).expect("a plan").configs[&0].primary;
+    assert_eq!(source(&[unreachable(1), replacement(0)]), 3, "it is the only copy");
+    assert_eq!(source(&[unreachable(1), Found { chosen: true, ..replacement(0) }, replaced()]), 3, "it was chosen");
+    assert_eq!(source(&[unreachable(1), replacement(3), replaced()]), 3, "it has been in sync before");
+}
+
+#[test]
 fn the_gates_correct_a_table_that_even_the_labels_have_missed() {
     let view = store(&[&[1], &[2]]);
     let gated =

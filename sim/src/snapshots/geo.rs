@@ -1,5 +1,5 @@
 //! Geo-replication to a volume with other groups, through faults, a disaster and a failback. The target always equals a snapshot of the
-//! source. Both volumes are in one cluster, so each fault hits both sides.
+//! source, after ordinary and comparing rounds alike. Both volumes are in one cluster, so each fault hits both sides.
 
 use super::Fixture;
 use super::catalog::{delete, list};
@@ -10,7 +10,7 @@ use crate::mount::visit_source;
 use crate::operator::{self, command, query};
 use crate::os::{chance, elapsed, ms, pick, random, random_ms};
 use crate::promises::Since;
-use crate::server::address;
+use crate::server::{address, brick_disk::ARE_SMALL};
 use crate::world::VOLUME;
 use brickraft_driver::task::sleep;
 use brickraft_management::geo::{Command, GeoRequest, Status};
@@ -47,6 +47,11 @@ async fn run(volume: &str, what: Command) {
     wait_for(volume, |status| !status.busy).await;
 }
 
+/// A command that starts a round.
+fn draw_round() -> Command {
+    if chance(0.3) { Command::Repair } else { Command::Sync }
+}
+
 /// The session is stopped, so rounds run only on request.
 struct Sites {
     fixture: Fixture,
@@ -80,13 +85,13 @@ impl Sites {
     }
 
     /// Returns what the target has afterwards.
-    async fn round(&self) -> Tree {
+    async fn round(&self, what: Command) -> Tree {
         let fixture = &self.fixture;
         fixture.work().await;
         let sync = async {
             let began = elapsed();
             fixture.model.burst();
-            run(self.source, Command::Sync).await;
+            run(self.source, what).await;
             fixture.model.timeline("", began)
         };
         let (timeline, ()) = fixture.during_faults(join(sync, self.check_own())).await;
@@ -102,7 +107,7 @@ impl Sites {
     async fn interrupt_round(&self) {
         self.fixture.work().await;
         let rounds = status(self.target).await.rounds;
-        send(self.source, Command::Sync).await;
+        send(self.source, draw_round()).await;
         for _ in 0..500 {
             let now = status(self.target).await;
             if now.in_round || now.rounds > rounds {
@@ -148,21 +153,28 @@ impl Sites {
         fixture.model.load(&promoted);
         (self.source, self.target) = (target, source);
         wait_for(source, |status| !status.busy).await;
-        self.round().await;
+        self.round(draw_round()).await;
     }
 }
 
 /// The main function of the operator's process.
 pub async fn play() {
     let fixture = Fixture::start().await;
+    ARE_SMALL.set(chance(0.6));
     fixture.world.operator.create_named(SECOND, random(1..=3), 2).await;
+    ARE_SMALL.set(false);
     operator::wait_until_healthy().await;
     run(VOLUME, Command::Create { credential: None, force: false }).await;
     let mut sites = Sites { fixture, source: VOLUME, target: SECOND, own: None };
-    sites.own = Some(sites.round().await);
+    sites.own = Some(sites.round(draw_round()).await);
     let request = SnapshotRequest::SnapshotCreate { volume: SECOND.into(), snapshot: NewSnapshot::new(OWN, "/", Origin::User) };
     eventually("a snapshot of the target", async || command(&request).await).await;
-    sites.round().await;
+    sites.round(Command::Sync).await;
+    // A comparing round begins with whatever the interrupted one has left in the target's live tree.
+    if chance(0.6) {
+        sites.interrupt_round().await;
+    }
+    sites.round(Command::Repair).await;
     for _ in 0..random(1..=2) {
         if chance(0.7) {
             sites.interrupt_round().await;

@@ -1,6 +1,11 @@
 //! `volume snapshot restore`, `clone` and `diff`.
 
 mod changes;
+mod damage;
+mod moved;
+mod quotas;
+mod space;
+mod unsynced;
 
 use crate::lab::{HEAL, Host, Lab};
 use crate::support::{command, run, short_or_soak, text, wait_for};

@@ -10,7 +10,7 @@ use std::path::Path;
 const SMALL_FILES: usize = 20;
 
 /// Gives a host a disk with 64 MiB free. XFS cannot be that small, so a file beside the brick takes the rest.
-fn use_small_disk(host: &Host, mkfs: &str, options: &str) {
+pub fn use_small_disk(host: &Host, mkfs: &str, options: &str) {
     let script = r#"cd "$0"; umount disk; rm disk.img; truncate -s 300M disk.img; $1 -q disk.img; mount -o $2 disk.img disk
         fallocate -l $(($(df -m --output=avail disk | tail -1) - 64))M disk/ballast"#;
     run(host.command(["sh", "-ec", script]).arg(&host.dir).args([mkfs, options]));

@@ -12,6 +12,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+pub use full_disk::use_small_disk;
+
 const MIB: usize = 1 << 20;
 
 /// Makes a cluster of h1 and h2, with the volume `rep`. With several groups, files are striped beyond 4 MiB.
