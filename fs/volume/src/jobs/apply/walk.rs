@@ -8,6 +8,7 @@ use super::window::Limit;
 use super::{ApplyError, Observer, Plan, Res, Source, attach, comparison, detach, fill, scope};
 use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::pointer::{POINTER_ID, Pointer};
 use brickraft_vocabulary::snapshot::{Cut, Object, query};
 use brickraft_vocabulary::stripe::is_chunk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +47,10 @@ pub(super) struct Run<'a> {
 /// The last items of a stack, the last one first.
 fn top<T: Copy>(stack: &[T], count: usize) -> Vec<T> {
     stack.iter().rev().take(count).copied().collect()
+}
+
+fn is_pointer(Object { attr, target, .. }: &Object) -> bool {
+    (attr.kind, attr.uid, attr.gid) == (FileKind::Symlink, POINTER_ID, POINTER_ID) && Pointer::parse(target).is_some()
 }
 
 impl Plan {
@@ -193,6 +198,8 @@ impl<'a> Run<'a> {
         }
         let updates = self.cursor.pass == Pass::Update;
         let later = self.source.describe(Some(self.plan.cuts().end), &Vec::from_iter(changed))?.into_iter().flatten();
+        // Pointers go with their names. The two sides of a comparison can have derived the same gfid for one.
+        let later = later.filter(|object| !is_pointer(object));
         let (later, files): (Vec<_>, Vec<_>) = later.partition(|object| updates || object.attr.kind == FileKind::Dir);
         if self.cursor.pass == Pass::Detach && self.plan.is_undo() {
             self.shrink_first(files)?;
