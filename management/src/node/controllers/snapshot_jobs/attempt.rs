@@ -5,7 +5,7 @@
 
 use super::{Transaction, conflicts, cursor_key, has_claim, held_safety, reader_name, target};
 use crate::node::context::failure::{is_out_of_space, is_permanent};
-use crate::node::context::{Change, PEER_ALIVE, TRIES_MAX, clock_s, unchanged};
+use crate::node::context::{Change, PEER_ALIVE, PEER_ANSWER, TRIES_MAX, clock_s, unchanged};
 use crate::node::controllers::projects::former_quotas;
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::snapshots::{create, find, hold};
@@ -249,6 +249,13 @@ impl Attempt<'_> {
 
     /// The new volume gets the source's present quotas.
     fn clone_volume(&mut self, applier: &mut Applier, view: &ClusterView, job: &Job, snapshot: &SnapshotRecord) -> Result<Ending> {
+        // The volume is stopped at the end, so a brick that has not joined by then would stay empty.
+        let name = job.target.clone();
+        let is_whole = move |view: &ClusterView| {
+            let has_all = |group| view.group(&name, group).is_some_and(|config| config.in_sync.len() == config.members.len());
+            view.volumes.get(&name).is_none_or(|volume| volume.group_numbers().all(has_all))
+        };
+        self.assignment.call(async move |cluster| Ok(cluster.wait_for(PEER_ANSWER, &is_whole).await))?;
         let (source, plan) = (self.source(applier, job, snapshot)?, Plan::replicate(None, snapshot.cut));
         let start = self.start_of_clone(applier, job, &source, plan)?;
         let cursor = applier.apply(source, plan, start, self)?;
