@@ -1,6 +1,6 @@
 //! One site's store is restored from a backup, so its session is older than its bricks.
 
-use super::{SMALL, begin_slow_round, bytes, geo, sh, tree, two_sites, words};
+use super::{SMALL, begin_slow_round, bytes, geo, sh, tree, two_sites, until, words};
 use crate::access::credential;
 use crate::lab::{HEAL, Host, Lab};
 use crate::support::wait_for;
@@ -30,7 +30,22 @@ fn restore_store(host: &mut Host, url: &str, volume: &str) -> String {
 fn an_old_store_at_either_site_neither_ends_replication_nor_undoes_work() {
     let mut lab = two_sites();
     forget_rounds(&mut lab);
+    forget_one_round(&mut lab);
     forget_a_failover(&mut lab);
+}
+
+/// The target still has the round that its backup names.
+fn forget_one_round(lab: &mut Lab) {
+    let url = save_store(&lab.hosts[1]);
+    sh(&lab.hosts[0], "mnt", "echo confirmed > last");
+    let base = geo(&lab.hosts[0], "rep sync")["data_time"].clone();
+    let written = tree(&lab.hosts[0], "rep");
+    restore_store(&mut lab.hosts[1], &url, "copy");
+    let [h1, h2] = &lab.hosts[..] else { panic!("two hosts") };
+    until(h2, "the target has found its last round", |status| status["data_time"] == base);
+    assert_eq!(tree(h2, "copy"), written);
+    geo(h1, &format!("rep h2::copy create credential {} force", credential(h2, "again", &["--receive", "copy"])));
+    geo(h1, "rep sync");
 }
 
 fn forget_rounds(lab: &mut Lab) {

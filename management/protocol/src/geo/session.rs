@@ -252,6 +252,9 @@ pub struct Session {
     /// Bytes per second.
     #[serde(default)]
     pub bandwidth_limit: Option<u64>,
+    /// At the target: the name of the last snapshot that a round may have taken.
+    #[serde(default)]
+    pub last_applied: Option<String>,
     /// In the base, the two sides have their files in [different buckets](brickraft_volume::apply::as_placed).
     #[serde(default)]
     pub is_spread: bool,

@@ -21,6 +21,15 @@ pub fn candidates(side: &Side, view: &ClusterView) -> Vec<Point> {
     view.snapshots_of(&side.volume_id).ready().into_iter().filter(|record| record.origin == Origin::Geo).cloned().map(point).collect()
 }
 
+/// Whether a target's bricks have received a round that its record does not know.
+pub fn is_outdated(side: &Side, view: &ClusterView, session: &Session) -> bool {
+    let Some(base) = &session.base else { return false };
+    // The snapshot of a round that was given up late is newer than the base too.
+    let is_unknown = |newest: Point| newest.cut > base.cut && !session.holds(&newest.name) && session.last_applied != Some(newest.name);
+    let is_ending_round = session.round.as_ref().is_some_and(|round| round.is_applied);
+    is_lost(side, view, Some(base)) || (!is_ending_round && candidates(side, view).pop().is_some_and(is_unknown))
+}
+
 /// A target continues from the last round that its bricks have. They may also have a part of the next one.
 pub async fn replace_at_target(side: &Side, view: &ClusterView) -> Result<()> {
     let (lost, newest) = (side.session(view)?.base.clone(), candidates(side, view).pop());

@@ -101,9 +101,10 @@ async fn step(side: &Side) -> Result<()> {
     if side.volume(&view).is_err() && view.unsupported.is_empty() {
         return side.remove().await;
     }
-    side.delete_unused_snapshots(&view).await?;
-    if matches!(session.role, Role::Target | Role::Promoting) && base::is_lost(side, &view, session.base.as_ref()) {
+    if matches!(session.role, Role::Target | Role::Promoting) && base::is_outdated(side, &view, &session) {
         base::replace_at_target(side, &view).await?;
+    } else {
+        side.delete_unused_snapshots(&view).await?;
     }
     drop(view);
     match session.role {

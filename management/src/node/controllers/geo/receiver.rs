@@ -260,6 +260,7 @@ impl Attempt {
         }
         side.try_update(&|session, volume| {
             session.round.iter_mut().for_each(|round| (round.cursor, round.is_applied, round.damage) = (None, true, damage.clone()));
+            session.last_applied = session.round.as_ref().map(|round| round.snapshot.name.clone());
             session.count(tunnel.bytes.get());
             release(volume, WHOLE_VOLUME);
             Ok(())

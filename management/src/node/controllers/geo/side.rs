@@ -163,11 +163,14 @@ impl Side {
             all.all().filter(|record| (record.origin, record.state) == (Origin::Geo, SnapshotState::Ready) && record.holds.is_empty());
         let mut unused: Vec<_> = ours.filter(|record| !session.holds(&record.name)).collect();
         // Readers of replaced rounds may finish, unless the next round needs the space.
-        if !unused.is_empty() && session.role != Role::Deleting && !(session.error.is_some() && session.is_out_of_space) {
+        let mut replaced =
+            Vec::from_iter(unused.iter().map(|old| old.cut).filter(|cut| session.base.as_ref().is_some_and(|base| *cut < base.cut)));
+        if !replaced.is_empty() && session.role != Role::Deleting && !(session.error.is_some() && session.is_out_of_space) {
             // Other jobs report a group that does not answer.
-            let Ok(pinned) = snapshots::pinned(&self.cx, view, self.volume(view)?).await else { return Ok(()) };
-            let kept = Vec::from_iter(pinned.into_iter().filter(|cut| unused.iter().any(|record| record.cut == *cut)).take(PINNED_MAX));
-            unused.retain(|record| !kept.contains(&record.cut));
+            if let Ok(pinned) = snapshots::pinned(&self.cx, view, self.volume(view)?).await {
+                replaced = pinned.into_iter().filter(|cut| replaced.contains(cut)).take(PINNED_MAX).collect();
+            }
+            unused.retain(|record| !replaced.contains(&record.cut));
         }
         let names = Vec::from_iter(unused.into_iter().map(|record| record.name.clone()));
         if names.is_empty() { Ok(()) } else { snapshots::delete(&self.cx, &self.name()?, &names).await.map(drop) }
