@@ -99,21 +99,22 @@ def check_site(site: Site) -> None:
     check_quotas(site)
 
 
-def used_bytes(*tops: Path) -> int:
-    """Of regular files, each counted once."""
-    sizes = dict[tuple[int, int], int]()
+def sizes(*tops: Path) -> list[tuple[int, str]]:
+    """The bytes and one path of each regular file, the largest first."""
+    found = dict[tuple[int, int], tuple[int, str]]()
     for directory, _, names in (entry for top in tops for entry in os.walk(top)):
-        for name in names:
+        for path in (f"{directory}/{name}" for name in names):
             try:
-                inode = os.lstat(f"{directory}/{name}")
+                inode = os.lstat(path)
             except FileNotFoundError:
                 continue
-            sizes[inode.st_dev, inode.st_ino] = inode.st_blocks * 512 * stat.S_ISREG(inode.st_mode)
-    return sum(sizes.values())
+            found[inode.st_dev, inode.st_ino] = inode.st_blocks * 512 * stat.S_ISREG(inode.st_mode), path
+    return sorted(found.values(), reverse=True)
 
 
 def check_space(site: Site) -> None:
     """For a site whose snapshots show nothing but its present files."""
     for bricks in zip(*site.layout):
-        used, allowed = used_bytes(*(it.path for it in bricks)), used_bytes(site.model.files) + OVERHEAD_BYTES * len(bricks)
-        require(used <= allowed, f"{' '.join(map(str, bricks))} use {used >> 10} KiB; at most {allowed >> 10} KiB are needed")
+        files = sizes(*(brick.path for brick in bricks))
+        used, allowed = sum(size for size, _ in files), sum(size for size, _ in sizes(site.model.files)) + OVERHEAD_BYTES * len(bricks)
+        require(used <= allowed, f"a copy of {site.name} uses {used >> 10} KiB; at most {allowed >> 10} KiB are needed: {files[:5]}")
