@@ -18,9 +18,10 @@ const CONCURRENT: [&str; 2] = ["tests/promises", "tests/suites"];
 const DOCTESTED: &[&str] = &["brickraft-client", "brickraft-engine"];
 
 /// The seeded testers on real processes: program, and test.
-const TESTERS: [(&str, &str); 3] = [
+const TESTERS: [(&str, &str); 4] = [
     ("tests/fuse", "model::random_calls_give_the_same_results_as_on_ext4"),
     ("tests/integrations", "concurrent::hosts_that_share_files_lose_no_update"),
+    ("tests/integrations", "life::two_sites_equal_the_model_through_a_life"),
     ("tests/volume", "faulty_disks::synced_data_survives_faulty_disks"),
 ];
 
@@ -118,7 +119,7 @@ pub(crate) fn soak(filters: &[&str]) -> Result<()> {
     let tester_env = if testers.is_empty() { Vec::new() } else { prepare_testers()? };
     thread::scope(|scope| {
         for (program, test) in testers {
-            let (title, env) = (format!("{} tester", program.target.label), &tester_env);
+            let (title, env) = (format!("{} tester", test.split("::").next().unwrap_or(test)), &tester_env);
             scope.spawn(move || print!("{}", program.run_captured(&title, Run { only: &|name, _| name == test, env, ..each })));
         }
         scope.spawn(|| {

@@ -9,7 +9,6 @@ import judge
 import replication
 from administration import set_quota
 from judge import compare, require
-from known import KNOWN_FAILURES
 from layouts import copies, remove_copy, with_copies, with_groups
 from life import Life, step
 from model import copy
@@ -108,9 +107,6 @@ def old_store(life: Life) -> None:
     site = life.pick()
     site.back_up_store()
     schedule = prepare_loss_of_store(life, site)
-    if site is life.target and "old-store-at-target" in KNOWN_FAILURES:
-        site.backups.clear()
-        site.back_up_store()
     backup = life.rng.choice(site.backups)
     print(f"      from {backup.name}")
     site.do("snapshot", "status", backup)
