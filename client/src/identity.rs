@@ -62,8 +62,8 @@ fn id_map(name: &str) -> io::Result<Vec<u32>> {
 
 /// Each line of `map` has the first inner id, the first outer id, and a count.
 fn outer_id(map: &[u32], id: u32) -> u32 {
-    let translate = |line: &[u32]| id.checked_sub(line[0]).filter(|offset| *offset < line[2])?.checked_add(line[1]);
-    map.chunks_exact(3).find_map(translate).unwrap_or(NOBODY)
+    let translate = |line: &[u32; 3]| id.checked_sub(line[0]).filter(|offset| *offset < line[2])?.checked_add(line[1]);
+    map.as_chunks::<3>().0.iter().find_map(translate).unwrap_or(NOBODY)
 }
 
 /// umask(2) cannot read the mask without changing it for all threads.

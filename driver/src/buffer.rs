@@ -25,7 +25,9 @@ impl Pool {
         let _ = memory.advise(Advice::HugePage);
         let memory = &mut Box::leak(Box::new(memory))[..];
         let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
-        Self(Mutex::new(memory[start..].chunks_exact_mut(BUFFER_BYTES).take(BUFFERS_MAX).rev().collect()))
+        Self(Mutex::new(
+            memory[start..].as_chunks_mut::<BUFFER_BYTES>().0.iter_mut().take(BUFFERS_MAX).rev().map(|buffer| &mut buffer[..]).collect(),
+        ))
     }
 
     fn free(&self) -> MutexGuard<'_, Vec<&'static mut [u8]>> {

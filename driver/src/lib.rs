@@ -12,15 +12,17 @@
 
 pub mod buffer;
 pub mod collections;
+#[doc(hidden)]
+pub mod compat;
 pub mod histogram;
 pub mod mutation;
 pub mod sync;
 pub mod task;
 pub mod thread;
 
-use rand::distr::{Distribution, StandardUniform};
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand09::distr::{Distribution, StandardUniform};
+use rand09::rngs::SmallRng;
+use rand09::{Rng, SeedableRng};
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -111,5 +113,5 @@ pub fn random<T>() -> T
 where
     StandardUniform: Distribution<T>,
 {
-    installed().map_or_else(rand::random, |driver| SmallRng::seed_from_u64(driver.random()).random())
+    installed().map_or_else(|| compat::SecureRng.random(), |driver| SmallRng::seed_from_u64(driver.random()).random())
 }

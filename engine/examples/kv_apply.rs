@@ -11,7 +11,7 @@ use brickraft_engine::kv::{ApplyEntry, Store, Wanted, WatchConfig, WatchHub, Wat
 use brickraft_engine::types::{Index, Term};
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};
 use std::path::Path;
 use std::sync::Arc;

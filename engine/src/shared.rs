@@ -3,6 +3,7 @@
 //! serde hands a deserializer's borrowed bytes to visitors, which cannot know the buffer that they lie in. So
 //! [`decode`] notes it for the time of the call, and the fields that are marked with [`bytes`] look there.
 
+use brickraft_driver::compat::decode_error;
 use bytes::Bytes;
 use serde::de::{DeserializeOwned, Deserializer, Error, SeqAccess, Visitor};
 use std::cell::RefCell;
@@ -26,9 +27,9 @@ impl Drop for Restore {
 ///
 /// # Errors
 /// When the bytes are no such value.
-pub(crate) fn decode<T: DeserializeOwned>(source: &Bytes) -> Result<T, postcard::Error> {
+pub(crate) fn decode<T: DeserializeOwned>(source: &Bytes) -> Result<T, postcard1::Error> {
     let _restore = Restore(SOURCE.with(|s| s.replace(Some(source.clone()))));
-    postcard::from_bytes(source)
+    postcard::from_bytes(source).map_err(decode_error)
 }
 
 /// The slice of the noted source that `bytes` is, if it is one.
@@ -91,7 +92,7 @@ mod tests {
     #[test]
     fn marked_fields_lie_in_the_source_and_others_do_not() {
         let value = Two { shared: Bytes::from_static(b"shared"), copied: Bytes::from_static(b"copied") };
-        let source = Bytes::from(postcard::to_allocvec(&value).unwrap());
+        let source = Bytes::from(postcard::to_vec(&value).unwrap());
         let inside = |part: &Bytes| source.as_ptr_range().contains(&part.as_ptr());
         let found: Two = decode(&source).unwrap();
         assert_eq!(found, value);

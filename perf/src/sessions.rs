@@ -84,7 +84,7 @@ async fn connect(target: Target, number: u32, preface: Preface, hello: &impl Ser
     let stream = socket.connect(target.server).await?;
     stream.set_nodelay(true)?;
     let (read, mut write) = stream.into_split();
-    let hello = encode(0, &postcard::to_allocvec(hello)?, 0);
+    let hello = encode(0, &postcard::to_vec(hello)?, 0);
     write_all(&mut write, &mut [Bytes::copy_from_slice(&preface.bytes()), hello]).await?;
     Ok((read, write))
 }

@@ -3,7 +3,7 @@
 use crate::stack::{Stack, System, fingerprint};
 use crate::support::{BRICKRAFT, command, fsx, run, short_or_soak};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::FallocateFlags;
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt};

@@ -5,7 +5,7 @@ use crate::lab::Lab;
 use crate::stack::fingerprint;
 use crate::support::{BRICKRAFT, command, output, run, run_unmount, text};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;

@@ -51,7 +51,7 @@ pub fn refused(host: &Host, words: &[&str], expected: &str) {
 fn listens_to_a_recording(lab: &Lab) -> bool {
     let info = lab.hosts[0].json(&["volume", "info", "rep"]);
     let id = |n: usize| u64::from_str_radix(info[0]["bricks"][n]["id"].as_str().expect("an id"), 16).expect("hexadecimal");
-    let hello = postcard::to_allocvec(&BrickHello { from: id(1), to: id(0) }).expect("plain data");
+    let hello = postcard::to_vec(&BrickHello { from: id(1), to: id(0) }).expect("plain data");
     let file = lab.hosts[2].dir.join("recorded");
     fs::write(&file, [&Preface::Brick.bytes()[..], &encode(0, &hello, 0)].concat()).expect("write the recording");
     let script = format!("exec 3<>/dev/tcp/h1/24007; cat {} >&3; timeout 3 cat <&3", file.display());
@@ -71,7 +71,7 @@ fn greets_as_a_member(lab: &Lab) -> usize {
     let cluster = said.split(" of cluster ").nth(1).and_then(|rest| rest.get(..16)).expect("the cluster's id");
     let cluster_id = u64::from_str_radix(cluster, 16).expect("hexadecimal");
     let hello = MemberHello { cluster_id, from: NodeId(id(false)), to: NodeId(id(true)), kind: Kind::Bricks };
-    let hello = postcard::to_allocvec(&hello).expect("plain data");
+    let hello = postcard::to_vec(&hello).expect("plain data");
     let file = lab.hosts[2].dir.join("member");
     fs::write(&file, [&Preface::Member.bytes()[..], &encode(0, &hello, 0), &encode(0, b"x", 0)].concat()).expect("write the recording");
     let script = format!("exec 3<>/dev/tcp/h1/2380; cat {} >&3; timeout 5 cat <&3", file.display());

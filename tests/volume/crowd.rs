@@ -33,7 +33,7 @@ impl Target {
     /// What begins a mount's connection.
     fn greeting(self, session: u64) -> Vec<u8> {
         let hello = ClientHello { brick: self.brick, session, silence_ms: None, key: None, was_alone: None, reclaims: None };
-        [&Preface::Client.bytes()[..], &encode(0, &postcard::to_allocvec(&hello).expect("plain data"), 0)].concat()
+        [&Preface::Client.bytes()[..], &encode(0, &postcard::to_vec(&hello).expect("plain data"), 0)].concat()
     }
 
     fn request(self, id: u64, fop: Fop) -> Vec<u8> {

@@ -143,7 +143,7 @@ fn setting(command: &Command, key: &str, item: &Item, line: usize, file: &str) -
         return Err("there are no sections; remove this line, and put the keys below it at the top level".into());
     };
     let arg = find(command, key).ok_or_else(|| unknown(command, key))?;
-    let text = flag_text(value, Some(file).filter(|_| !Number::is_taken_by(arg.get_long().unwrap_or_default())))?;
+    let text = flag_text(value, (!Number::is_taken_by(arg.get_long().unwrap_or_default())).then_some(file))?;
     if text.is_empty() {
         return Ok(None);
     }

@@ -29,7 +29,7 @@ struct Tcp(Speaker);
 
 impl Tcp {
     fn open(&self, address: &str, preface: Preface, hello: &impl Serialize, timeout: Duration) -> io::Result<Stream> {
-        self.open_encoded(address, preface, &postcard::to_allocvec(hello).expect("plain data"), timeout)
+        self.open_encoded(address, preface, &postcard::to_vec(hello).expect("plain data"), timeout)
     }
 
     fn open_encoded(&self, address: &str, preface: Preface, hello: &[u8], timeout: Duration) -> io::Result<Stream> {

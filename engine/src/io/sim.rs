@@ -10,7 +10,7 @@
 
 use super::{Completion, Io, IoOp};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::BorrowedFd;

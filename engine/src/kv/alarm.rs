@@ -33,7 +33,7 @@ pub(super) struct Alarms(pub BTreeSet<Alarm>);
 impl Alarms {
     pub(super) fn read(table: &impl ReadableTable<&'static [u8], &'static [u8]>) -> Result<Self, StoreError> {
         let mut alarms = BTreeSet::new();
-        for item in table.range::<&[u8]>(..)? {
+        for item in table.range(..)? {
             alarms.insert(Alarm::from_key(item?.0.value())?);
         }
         Ok(Self(alarms))

@@ -490,8 +490,7 @@ impl<'t> Writer<'t> {
 
     fn member_attributes(&mut self, id: NodeId, name: &str, urls: &[String]) -> Result<CommandResponse, Stop> {
         let attributes = MemberAttributes { name: name.to_owned(), client_urls: urls.to_vec() };
-        let bytes =
-            postcard::to_allocvec(&attributes).map_err(|e| StoreError::Damaged { table: "members", what: format!("encode: {e}") })?;
+        let bytes = postcard::to_vec(&attributes).map_err(|e| StoreError::Damaged { table: "members", what: format!("encode: {e}") })?;
         insert(&mut self.members, &mut self.state.used_bytes, &id.0.to_be_bytes(), &bytes)?;
         Ok(CommandResponse::Done)
     }
@@ -541,7 +540,7 @@ fn reads_only(txn: &TxnRequest) -> bool {
 pub(super) fn lease_keys(attached: &Rows<'_>, id: i64) -> Result<Vec<Bytes>, StoreError> {
     let prefix = id.to_be_bytes();
     let mut keys = Vec::new();
-    for item in attached.range::<&[u8]>(&prefix[..]..)? {
+    for item in attached.range(&prefix[..]..)? {
         let (key, _) = item?;
         match key.value().strip_prefix(&prefix[..]) {
             Some(key) => keys.push(Bytes::copy_from_slice(key)),

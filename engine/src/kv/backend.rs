@@ -54,34 +54,34 @@ struct Measured<B> {
 }
 
 impl<B: StorageBackend> StorageBackend for Measured<B> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         let len = self.inner.len()?;
         self.len.store(len, Ordering::Relaxed);
         Ok(len)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.inner.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.inner.set_len(len)?;
         self.len.store(len, Ordering::Relaxed);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.unsynced.store(0, Ordering::Relaxed);
-        self.figures.timed(|| self.inner.sync_data())
+        Ok(self.figures.timed(|| Ok(self.inner.sync_data()?))?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.inner.write(offset, data)?;
         let before = self.unsynced.fetch_add(data.len() as u64, Ordering::Relaxed);
         if before >= UNSYNCED_BYTES_MAX { self.sync_data() } else { Ok(()) }
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.inner.close()
     }
 
@@ -140,7 +140,7 @@ pub(super) fn open_file(path: &Path, cache_bytes: usize, figures: Arc<Figures>) 
         .truncate(false)
         .open(path)
         .map_err(|e| open_failed(path, e.to_string(), "check that the directory exists and is writable"))?;
-    let backend = redb::backends::FileBackend::new(file).map_err(|e| open_error(path, &e))?;
+    let backend = redb::backends::FileBackend::new(file);
     open_backend(backend, path, cache_bytes, figures)
 }
 

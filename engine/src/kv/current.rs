@@ -34,7 +34,7 @@ impl Found<'_> {
 
 /// A key's record, if it lives.
 pub(super) fn get<'t>(table: &'t ReadTable, key: &[u8]) -> Result<Option<Found<'t>>, StoreError> {
-    let Some(item) = table.range::<&[u8]>(..=key)?.next_back() else { return Ok(None) };
+    let Some(item) = table.range(..=key)?.next_back() else { return Ok(None) };
     let (_, block) = item?;
     let mut at = None;
     for place in places(block.value()) {
@@ -88,11 +88,11 @@ impl<'t> Keys<'t> {
     pub(super) fn new(table: &'t ReadTable, span: Span<'_>, reverse: bool) -> Result<Self, StoreError> {
         let (start, end) = (span.start(), span.end());
         // `start` lies in the block whose key is the last at or before it.
-        let first = match table.range::<&[u8]>(..=start)?.next_back() {
+        let first = match table.range(..=start)?.next_back() {
             Some(item) => item?.0.value().to_vec(),
             None => start.to_vec(),
         };
-        let blocks = table.range::<&[u8]>((Bound::Included(&first[..]), end))?;
+        let blocks = table.range((Bound::Included(&first[..]), end))?;
         let (start, end) = (start.to_vec(), end.map(<[u8]>::to_vec));
         let mut keys = Self { blocks, block: None, places: Vec::new(), left: 0..0, start, end, reverse };
         keys.fill()?;
@@ -200,7 +200,7 @@ impl<'a, 't> Merger<'a, 't> {
 
     /// The block that a key belongs to.
     fn block_of(&self, key: &[u8]) -> Result<Option<Block>, StoreError> {
-        let found = self.table.range::<&[u8]>(..=key)?.next_back().transpose()?;
+        let found = self.table.range(..=key)?.next_back().transpose()?;
         Ok(found.map(|(key, block)| (key.value().to_vec(), block.value().to_vec())))
     }
 
@@ -289,7 +289,7 @@ mod tests {
     use super::super::types::Keyspace;
     use super::*;
     use bytes::Bytes;
-    use rand::{Rng, SeedableRng, rngs::SmallRng};
+    use rand::{RngExt, SeedableRng, rngs::SmallRng};
     use redb::{Database, ReadableDatabase as _, backends::InMemoryBackend};
     use std::collections::BTreeMap;
 

@@ -55,7 +55,10 @@ impl StoreFile {
         let mut engine = open_file(&self.copy, self.cache_bytes, Arc::clone(&old.history.figures))?;
         copy_tables(old, &engine)?;
         // The engine grows its file by doubling; this cuts the unused end off.
-        engine.db.compact().map_err(|e| StoreError::Engine { doing: "defragment", cause: e.into() })?;
+        engine
+            .db
+            .compact(redb::CompactionMode::Balanced)
+            .map_err(|e| StoreError::Engine { doing: "defragment", cause: super::compat::released_error(e) })?;
         let mut txn = engine.db.begin_write()?;
         txn.set_quick_repair(true);
         txn.commit()?;

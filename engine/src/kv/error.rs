@@ -1,5 +1,6 @@
 //! What can go wrong with the store itself, as opposed to what a request may be refused for.
 
+use super::compat::released_error;
 use super::types::KvError;
 use crate::types::{Index, Revision};
 use std::path::PathBuf;
@@ -39,7 +40,7 @@ pub enum StoreError {
         /// What was being done.
         doing: &'static str,
         /// The engine's error.
-        cause: redb::Error,
+        cause: redb4::Error,
     },
     /// A history file failed.
     #[error("store: {doing} history at address {at}: {cause}; check the disk (space, permissions, kernel messages), then start again")]
@@ -92,9 +93,19 @@ pub enum ReadError {
 
 macro_rules! engine_error {
     ($($name:ident => $doing:literal),*) => {$(
+        impl From<redb4::$name> for StoreError {
+            fn from(cause: redb4::$name) -> Self {
+                Self::Engine { doing: $doing, cause: cause.into() }
+            }
+        }
+        impl From<redb4::$name> for ReadError {
+            fn from(cause: redb4::$name) -> Self {
+                Self::Store(cause.into())
+            }
+        }
         impl From<redb::$name> for StoreError {
             fn from(cause: redb::$name) -> Self {
-                Self::Engine { doing: $doing, cause: cause.into() }
+                Self::Engine { doing: $doing, cause: released_error(cause) }
             }
         }
         impl From<redb::$name> for ReadError {

@@ -370,14 +370,12 @@ impl<'t, 'u> Tables<'t, 'u> {
             let (mut merged, mut size) = (Vec::new(), None);
             let mut below = u64::MAX.to_be_bytes();
             while merged.len() < RUNS_MERGED {
-                let Some(last) = self.index.range::<&[u8]>(..&below[..])?.next_back().transpose()? else { return Ok(()) };
+                let Some(last) = self.index.range(..&below[..])?.next_back().transpose()? else { return Ok(()) };
                 let Some(upto) = last.0.value().first_chunk::<8>().copied() else { return Err(damaged("index", "key", last.0.value())) };
                 let run = u64::from_be_bytes(upto);
                 let blocks = match self.sizes.entry(run) {
                     Entry::Occupied(known) => *known.get(),
-                    Entry::Vacant(unknown) => {
-                        *unknown.insert(self.index.range::<&[u8]>(&upto[..]..&below[..])?.take(MERGED_BLOCKS_MAX).count())
-                    }
+                    Entry::Vacant(unknown) => *unknown.insert(self.index.range(&upto[..]..&below[..])?.take(MERGED_BLOCKS_MAX).count()),
                 };
                 if blocks >= MERGED_BLOCKS_MAX || class(blocks) > *size.get_or_insert(class(blocks)) {
                     return Ok(());
@@ -445,7 +443,7 @@ impl<'t, 'u> Tables<'t, 'u> {
     fn drop_run(&mut self, upto: u64) -> Result<(), StoreError> {
         let (from, to) = (upto.to_be_bytes(), upto.saturating_add(1).to_be_bytes());
         let mut blocks = Vec::new();
-        self.index.retain_in::<&[u8], _>(&from[..]..&to[..], |_, value| {
+        self.index.retain_in(&from[..]..&to[..], |_, value| {
             blocks.extend(history::is_outside(value).then(|| value.to_vec()));
             false
         })?;
@@ -492,7 +490,7 @@ impl<'t, 'u> Tables<'t, 'u> {
         garbage.sort_unstable();
         let mut left = &garbage[..];
         while let Some(first) = left.first() {
-            let found = self.log.range::<&[u8]>(..=&first.key()[..])?.next_back().transpose()?;
+            let found = self.log.range(..=&first.key()[..])?.next_back().transpose()?;
             let Some((key, value)) = found.map(|(key, value)| (key.value().to_vec(), value.value().to_vec())) else {
                 left = &left[1..];
                 continue;

@@ -143,9 +143,9 @@ impl History {
         }
         let (from, to) = (from.key(), to.key());
         // `from` lies in the block whose key is the last at or before it.
-        let first = log.range::<&[u8]>(..=&from[..])?.next_back().transpose()?;
+        let first = log.range(..=&from[..])?.next_back().transpose()?;
         let first = first.map_or_else(|| from.to_vec(), |(key, _)| key.value().to_vec());
-        for item in log.range::<&[u8]>(&first[..]..&to[..])? {
+        for item in log.range(&first[..]..&to[..])? {
             let (_, value) = item?;
             for record in block::records("log", &self.block(value.value())?) {
                 let (key, value) = record?;
@@ -163,7 +163,7 @@ impl History {
     /// The change of exactly this revision; `None` when it has been collected.
     pub(super) fn logged<R>(&self, log: &ReadTable, rev: Rev, f: impl FnOnce(&Logged<'_>) -> R) -> Result<Option<R>, StoreError> {
         let wanted = rev.key();
-        let Some(item) = log.range::<&[u8]>(..=&wanted[..])?.next_back() else { return Ok(None) };
+        let Some(item) = log.range(..=&wanted[..])?.next_back() else { return Ok(None) };
         let (_, value) = item?;
         let block = self.block(value.value())?;
         let mut rest = &block[..];

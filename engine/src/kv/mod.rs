@@ -147,6 +147,7 @@ mod block;
 mod bulk;
 mod check;
 mod codec;
+mod compat;
 mod current;
 mod defragment;
 mod error;

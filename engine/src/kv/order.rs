@@ -193,7 +193,7 @@ impl<'k, K: Fn(u32) -> &'k Bytes> DoubleEndedIterator for InOrder<'_, K> {
 mod tests {
     use super::*;
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use std::collections::BTreeSet;
 
     #[test]

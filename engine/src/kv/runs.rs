@@ -35,7 +35,7 @@ pub(super) fn block_key(upto: u64, first: &[u8]) -> Vec<u8> {
 /// The first run that reaches beyond a revision.
 pub(super) fn next_run(index: &impl ReadableTable<&'static [u8], &'static [u8]>, beyond: u64) -> Result<Option<u64>, StoreError> {
     let from = beyond.saturating_add(1).to_be_bytes();
-    let Some(item) = index.range::<&[u8]>(&from[..]..)?.next() else { return Ok(None) };
+    let Some(item) = index.range(&from[..]..)?.next() else { return Ok(None) };
     let (key, _) = item?;
     match key.value().first_chunk::<8>() {
         Some(upto) => Ok(Some(u64::from_be_bytes(*upto))),
@@ -71,13 +71,13 @@ impl<'t> RunCursor<'t> {
     ) -> Result<Self, StoreError> {
         let (lowest, wanted) = (upto.to_be_bytes(), block_key(upto, &start));
         // `start` lies in the block whose first record is the last at or before it.
-        let first = match index.range::<&[u8]>(&lowest[..]..=&wanted[..])?.next_back() {
+        let first = match index.range(&lowest[..]..=&wanted[..])?.next_back() {
             Some(item) => item?.0.value().to_vec(),
             None => wanted,
         };
         let beyond = upto.checked_add(1).map(u64::to_be_bytes);
         let bounds: Bounds<'_> = (Bound::Included(&first), beyond.as_ref().map_or(Bound::Unbounded, |key| Bound::Excluded(&key[..])));
-        Ok(Self { history, blocks: index.range::<&[u8]>(bounds)?, block: None, offset: 0, start, end })
+        Ok(Self { history, blocks: index.range(bounds)?, block: None, offset: 0, start, end })
     }
 
     /// The next record as it is in the block: key and value.

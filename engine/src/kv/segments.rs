@@ -37,7 +37,7 @@ pub(super) fn segment_of(at: u64) -> u32 {
 #[derive(Debug)]
 pub(super) struct OneFile<B>(pub B);
 
-impl<B: redb::StorageBackend> Storage for OneFile<B> {
+impl<B: redb4::StorageBackend> Storage for OneFile<B> {
     fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
         self.0.read(at, out)
     }

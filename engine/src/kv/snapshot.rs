@@ -14,7 +14,7 @@ use super::store::Inner;
 use super::types::Keyspace;
 use crate::types::{Index, Revision, Term};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use redb::{Durability, Range, WriteTransaction};
+use redb::{Durability, OwnedRange, ReadableTable as _, WriteTransaction};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -53,7 +53,7 @@ pub struct SnapshotReader {
     /// The next table to open, in [`SNAPSHOT_TABLES`]; past its end and with no table open: all was read.
     next_table: usize,
     /// The open one's place there.
-    table: Option<(usize, Range<'static, &'static [u8], &'static [u8]>)>,
+    table: Option<(usize, OwnedRange<&'static [u8], &'static [u8]>)>,
     records: u64,
     hash: Xxh3,
     /// Made, not handed out yet: at most a chunk and a record.
@@ -101,7 +101,7 @@ impl SnapshotReader {
         let mut bytes = (HEADER_LEN + self.header.membership.as_ref().map_or(0, Bytes::len) + TRAILER_LEN) as u64;
         for (place, (_, table, _)) in SNAPSHOT_TABLES.into_iter().enumerate() {
             let is_block_table = BLOCK_PLACES.contains(&place);
-            for item in self.txn.open_table(table)?.range::<&[u8]>(..)? {
+            for item in self.txn.open_table(table)?.range(..)? {
                 let (key, value) = item?;
                 let len = if is_block_table { History::block_len(value.value())? } else { value.value().len() };
                 bytes += (RECORD_HEADER_LEN + key.value().len() + len) as u64;
@@ -142,7 +142,7 @@ impl SnapshotReader {
         } else if let Some(&(_, table, _)) = SNAPSHOT_TABLES.get(self.next_table) {
             let place = self.next_table;
             self.next_table += 1;
-            self.table = Some((place, self.txn.open_table(table)?.range::<&[u8]>(..)?));
+            self.table = Some((place, self.txn.open_table(table)?.range_owned(..)?));
         } else {
             self.ready.put_u8(0);
             self.ready.put_u64_le(self.records);

@@ -9,7 +9,7 @@ const MEMORY_BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 
 fn failed(dir: &Path, cause: &io::Error) -> StoreError {
     let cause = io::Error::new(cause.kind(), format!("{}: {cause}", dir.display()));
-    StoreError::Engine { doing: "sort keys in a temporary file", cause: redb::Error::Io(cause) }
+    StoreError::Engine { doing: "sort keys in a temporary file", cause: redb4::Error::Io(cause) }
 }
 
 /// Collects records.

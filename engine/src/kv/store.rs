@@ -289,11 +289,11 @@ impl Store {
 
     /// The same on other storage, such as simulated disks: one for the tables, one for history.
     pub fn with_backend(
-        tables: impl redb::StorageBackend,
-        history: impl redb::StorageBackend,
+        tables: impl redb4::StorageBackend,
+        history: impl redb4::StorageBackend,
         cache_bytes: usize,
     ) -> Result<Self, StoreError> {
-        let engine = open_backend(tables, Path::new("(given storage)"), cache_bytes, Arc::default())?;
+        let engine = open_backend(super::compat::Backend(tables), Path::new("(given storage)"), cache_bytes, Arc::default())?;
         Self::with_engine(engine, None, |_| Ok(Box::new(OneFile(history))))
     }
 

@@ -4,6 +4,7 @@ use super::base::{Base, ReadTable};
 use super::error::StoreError;
 use super::overlay::Changes;
 use bytes::Bytes;
+use redb::ReadableTable as _;
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::btree_map;
@@ -43,7 +44,7 @@ impl<'t> Rows<'t> {
     pub(super) fn range<K: Borrow<[u8]>>(&self, range: impl RangeBounds<K>) -> Result<RowRange<'t>, StoreError> {
         let bounds = (range.start_bound().map(Borrow::borrow), range.end_bound().map(Borrow::borrow));
         let layers = self.layers.map(|changes| changes.map(|changes| changes.range::<[u8], _>(bounds).peekable()));
-        Ok(RowRange { layers, base: self.base.range::<&[u8]>(bounds)?, ahead: None })
+        Ok(RowRange { layers, base: self.base.range(bounds)?, ahead: None })
     }
 }
 

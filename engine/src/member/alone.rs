@@ -55,7 +55,7 @@ pub fn refound<I: Io>(io: I, wal: WalConfig, store: &Store, founders: &Membershi
     if !recovered.groups.is_empty() {
         return Err(OpenError::Mismatch("the new member's log is not empty".into()));
     }
-    let membership = postcard::to_allocvec(founders).map_err(|e| OpenError::Mismatch(format!("encode membership: {e}")))?;
+    let membership = postcard::to_vec(founders).map_err(|e| OpenError::Mismatch(format!("encode membership: {e}")))?;
     let (index, term) = store.refound(&Refound { membership: membership.into(), ..options })?;
     let at = SnapshotMark { index, term };
     wal.append(GROUP, LogBatch { hard_state: Some(raise(HardState::default(), at)), entries: &[], snapshot: Some(at) })?;

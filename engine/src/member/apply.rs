@@ -326,7 +326,7 @@ fn decode(entry: &Entry, membership: &mut Cow<'_, Membership>) -> Result<(ApplyE
             // Raft agreed on it when it was appended; a change that does not fit changes nothing anywhere.
             match membership.with(&change) {
                 Ok(next) => {
-                    let bytes = postcard::to_allocvec(&next).map_err(|e| format!("encode membership: {e}"))?;
+                    let bytes = postcard::to_vec(&next).map_err(|e| format!("encode membership: {e}"))?;
                     item.membership = Some(bytes.into());
                     *membership = Cow::Owned(next.clone());
                     Effect::Members(Some(next))

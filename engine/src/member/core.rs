@@ -17,7 +17,7 @@ use crate::raft::{Membership, Output, Persist, RaftConfig, RaftCore, Role};
 use crate::types::{Entry, GroupId, Index, NodeId, Term, Time};
 use crate::wal::{LogBatch, Lsn, Wal, WalError};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

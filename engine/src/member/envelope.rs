@@ -7,11 +7,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// postcard into a buffer of just its size, behind `room` zeros: growing one by and by cost 4% of the time under puts.
-pub(super) fn encode_sized(value: &impl Serialize, room: usize) -> Result<Vec<u8>, postcard::Error> {
-    let bytes = postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default())?;
+pub(super) fn encode_sized(value: &impl Serialize, room: usize) -> Result<Vec<u8>, postcard1::Error> {
+    let bytes = postcard::serialized_size(value).map_err(|_| postcard1::Error::SerdeSerCustom)?;
     let mut out = Vec::with_capacity(room + bytes);
     out.resize(room, 0);
-    postcard::to_extend(value, out)
+    postcard::to_extend(value, &mut out).map_err(|_| postcard1::Error::SerdeSerCustom)?;
+    Ok(out)
 }
 
 /// Names one request in the whole cluster and over restarts.
@@ -45,7 +46,7 @@ impl Envelope {
     ///
     /// # Errors
     /// What postcard says; plain data in memory has no reason to fail.
-    pub fn encode(&self) -> Result<Bytes, postcard::Error> {
+    pub fn encode(&self) -> Result<Bytes, postcard1::Error> {
         encode_sized(self, 0).map(Bytes::from)
     }
 
@@ -53,7 +54,7 @@ impl Envelope {
     ///
     /// # Errors
     /// When they are no envelope: an entry of a newer version, or damage that every checksum missed.
-    pub fn decode(data: &Bytes) -> Result<Self, postcard::Error> {
+    pub fn decode(data: &Bytes) -> Result<Self, postcard1::Error> {
         crate::shared::decode(data)
     }
 }

@@ -133,7 +133,7 @@ impl Identity {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let body = postcard::to_allocvec(self).unwrap_or_default();
+        let body = postcard::to_vec(self).unwrap_or_default();
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&u32::try_from(body.len()).unwrap_or(u32::MAX).to_le_bytes());
         out.extend_from_slice(&body);

@@ -132,7 +132,7 @@ impl<I: Io> MemberCore<I> {
     }
 
     fn append_checkpoint(&mut self, now: Time, checkpoint: &LeaseCheckpoint) -> Option<Index> {
-        self.raft.propose_noop(now, postcard::to_allocvec(checkpoint).ok()?.into()).ok()
+        self.raft.propose_noop(now, postcard::to_vec(checkpoint).ok()?.into()).ok()
     }
 
     /// Saves the remaining time of idle leases, once in an election time-out. Heartbeats wake a leader often enough for that.

@@ -143,7 +143,7 @@ fn found<I: Io>(wal: &mut Wal<I>, store: &Store, hard_state: HardState, founders
     let hard_state = raise(hard_state, FOUNDING);
     wal.append(GROUP, LogBatch { hard_state: Some(HardState { commit: Index(0), ..hard_state }), entries: &[], snapshot: None })?;
     flush(wal)?;
-    let bytes = postcard::to_allocvec(founders).map_err(|e| OpenError::Mismatch(format!("encode membership: {e}")))?;
+    let bytes = postcard::to_vec(founders).map_err(|e| OpenError::Mismatch(format!("encode membership: {e}")))?;
     let entry = ApplyEntry { index: FOUNDING.index, term: FOUNDING.term, command: None, membership: Some(bytes.into()) };
     store.apply(&[entry])?;
     store.checkpoint()?;

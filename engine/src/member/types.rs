@@ -479,7 +479,7 @@ pub enum SnapshotProgress {
 /// Why bytes from a peer are no message.
 #[derive(Debug, Error)]
 #[error("peer message: {0}")]
-pub struct PeerDecodeError(postcard::Error);
+pub struct PeerDecodeError(postcard1::Error);
 
 impl PeerMessage {
     /// Encodes with postcard.

@@ -11,7 +11,7 @@ use super::quorum;
 use super::read::Reads;
 use crate::types::{Entry, EntryKind, HardState, Index, NodeId, Term, Time};
 use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use super::quorum;
 use super::read::Reads;
 use crate::types::{EntryKind, Index, NodeId, Term, Time};
 use bytes::Bytes;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

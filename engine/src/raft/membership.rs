@@ -46,7 +46,7 @@ impl ConfChange {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         // A plain enum of integers and strings into a growing buffer: postcard has no error to give.
-        Bytes::from(postcard::to_allocvec(self).unwrap_or_default())
+        Bytes::from(postcard::to_vec(self).unwrap_or_default())
     }
 
     /// Reads the bytes of a log entry; `None` when they are not a change.

@@ -4,7 +4,7 @@ use crate::invariants::Checkers;
 use brickraft_engine::raft::*;
 use brickraft_engine::types::*;
 use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
@@ -302,7 +302,7 @@ impl Net {
                 }
                 // Now and then over the wire's encoding.
                 let msg =
-                    if self.serial.is_multiple_of(16) { postcard::from_bytes(&postcard::to_allocvec(&msg).unwrap()).unwrap() } else { msg };
+                    if self.serial.is_multiple_of(16) { postcard::from_bytes(&postcard::to_vec(&msg).unwrap()).unwrap() } else { msg };
                 self.on(to, |core, now| core.step(now, from, msg));
             }
             Event::Written { node: n, incarnation } => {

@@ -3,7 +3,7 @@
 use crate::harness::*;
 use brickraft_engine::raft::*;
 use brickraft_engine::types::*;
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 /// One random thing at a random node.

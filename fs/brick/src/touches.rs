@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn every_operation_is_listed() {
-        let numbers: Vec<u8> = all().iter().map(|fop| postcard::to_allocvec(fop).expect("encode")[0]).collect();
+        let numbers: Vec<u8> = all().iter().map(|fop| postcard::to_vec(fop).expect("encode")[0]).collect();
         let count = u8::try_from(numbers.len()).expect("few");
         assert_eq!(numbers, (0..count).collect::<Vec<_>>());
         // Zeros decode as any operation that there is.

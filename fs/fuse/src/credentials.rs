@@ -101,5 +101,5 @@ impl Credentials {
 /// What an id of our namespace is in another one, by that one's `uid_map` or `gid_map`.
 fn inner_id(map: &str, id: u32) -> Option<u32> {
     let numbers: Vec<u32> = map.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-    numbers.chunks_exact(3).find_map(|line| id.checked_sub(line[1]).filter(|offset| *offset < line[2])?.checked_add(line[0]))
+    numbers.as_chunks::<3>().0.iter().find_map(|line| id.checked_sub(line[1]).filter(|offset| *offset < line[2])?.checked_add(line[0]))
 }

@@ -1,5 +1,5 @@
-//! Requests that come by /dev/fuse. They go to the same dispatcher as those of the rings (`serve`). fuser does the handshake but does not
-//! read requests, because it lacks some requests and flags (TMPFILE, flock, the extended SETXATTR).
+//! Requests that come by /dev/fuse. They go to the same dispatcher as those of the rings (`serve`). fuser does not
+//! read them, because requests of rings need a parser of our own anyway.
 
 mod readers;
 
@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle};
 
 /// `fuse_in_header` and `fuse_out_header`.
-const IN_BYTES: usize = 40;
+pub(super) const IN_BYTES: usize = 40;
 const OUT_BYTES: usize = 16;
 /// The largest payload, and room for the headers.
 const BUFFER_BYTES: usize = PAYLOAD_BYTES_MAX + 4096;
@@ -33,14 +33,15 @@ const INVALIDATE_INODE: i32 = 2;
 const RESEND: i32 = 7;
 const RESENT: u64 = 1 << 63;
 
-/// Serves the connection of `session` with so many threads. The returned one ends after the unmount, when all of them have ended.
+/// Serves a connection with so many threads, and holds the `session` of a mount that fusermount made.
+/// The returned one ends after the unmount, when all of them have ended.
 pub(super) fn serve(
-    session: impl Into<Option<Session<Handshake>>>,
+    session: Option<Session<Handshake>>,
     device: Arc<OwnedFd>,
     dispatcher: Arc<Dispatcher>,
     threads: usize,
 ) -> io::Result<JoinHandle<io::Result<()>>> {
-    serve_with(session.into(), device, dispatcher, threads, false)
+    serve_with(session, device, dispatcher, threads, false)
 }
 
 /// The same. `in_bursts` suits file systems whose requests rarely block: see [`readers`].
@@ -66,6 +67,7 @@ pub(super) fn serve_with(
                 .map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked"))))
                 .fold(own, Result::and)
         });
+        dispatcher.fs.disconnected();
         drop(session);
         ended
     })
@@ -234,7 +236,7 @@ impl Drop for Reply {
     }
 }
 
-fn write(device: &OwnedFd, code: i32, unique: u64, body: &[u8]) -> Result<(), Os> {
+pub(super) fn write(device: &OwnedFd, code: i32, unique: u64, body: &[u8]) -> Result<(), Os> {
     let mut header = [0; OUT_BYTES];
     Out::new(&mut header).u32((OUT_BYTES + body.len()) as u32).u32(code.cast_unsigned()).u64(unique);
     rustix::io::writev(device, &[IoSlice::new(&header), IoSlice::new(body)]).map(drop)

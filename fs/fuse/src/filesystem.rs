@@ -9,7 +9,7 @@ use brickraft_vocabulary::caller::{self, Caller, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr, StatFs};
 use brickraft_vocabulary::translator::PendingRead;
 use bytes::Bytes;
-use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, WriteFlags};
+use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, WriteFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
 use std::time::Duration;
@@ -162,7 +162,7 @@ pub(super) trait FileSystem: std::fmt::Debug + Send + Sync {
     // The connection.
 
     /// INIT: returns the capabilities that it wants beyond those that `handshake` requests for every mount.
-    fn init(self: Arc<Self>, config: &mut KernelConfig) -> InitFlags;
+    fn init(self: Arc<Self>, offered: InitFlags) -> InitFlags;
 
     /// SYNCFS.
     fn sync_fs(&self, asker: Asker) -> Res<()>;

@@ -139,39 +139,41 @@ impl Mount {
     fn attach(volume: Arc<dyn Volume>, dir: &Path, options: &MountOptions, journal: Option<&Journal>, idmap: bool) -> io::Result<Self> {
         // The kernel does not resend the requests of rings.
         let by_ring = !journal.is_some_and(Journal::is_on) && options.transport.wants_ring()?;
-        let mut config = Config::default();
-        config.acl = SessionACL::All;
         let (edge, dispatcher) = assemble(volume, options, by_ring, &journal.cloned().unwrap_or_default());
         edge.idmap.set_wanted(idmap);
         let what = What { kind: Self::TYPE, source: &options.source, flags: options.flags, labels: &options.labels };
-        let detached = |_: &io::Error| drop(attach::detach(dir));
-        let (mut session, by_ring) = match attach::attach(dir, what) {
+        let fs = Arc::clone(&dispatcher.fs);
+        let detached = |_: &io::Error| {
+            let _ = attach::detach(dir);
+            fs.disconnected();
+        };
+        let (raw, mut session, by_ring) = match attach::attach(dir, what) {
             Ok(device) => {
-                let fs = Handshake::new(&dispatcher, by_ring);
-                (Session::from_fd(fs, device, SessionACL::All, config).inspect_err(detached)?, by_ring)
+                handshake::answer(&device, &dispatcher, by_ring).inspect_err(detached)?;
+                (Arc::new(device), None, by_ring)
             }
             // fusermount may do it for an ordinary user.
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
-                let fs = Handshake::new(&dispatcher, false);
-                config.mount_options = by_fusermount(options);
-                let session = Session::new(fs, dir, &config);
-                (session.map_err(|other| io::Error::new(e.kind(), format!("{e}, and fusermount says: {other}")))?, false)
+                let mut config = Config::default();
+                (config.acl, config.mount_options) = (SessionACL::All, by_fusermount(options));
+                let session = Session::new(Handshake(Arc::clone(&dispatcher)), dir, &config);
+                let session = session.map_err(|other| io::Error::new(e.kind(), format!("{e}, and fusermount says: {other}")))?;
+                (Arc::new(session.as_fd().try_clone_to_owned()?), Some(session), false)
             }
             Err(e) => return Err(e),
         };
-        let raw = Arc::new(session.as_fd().try_clone_to_owned().inspect_err(detached)?);
         if journal.is_some_and(Journal::is_on) {
             let unsupported = |e| io::Error::other(format!("{} (FUSE_NOTIFY_RESEND: {e})", Self::CANNOT_SUPERVISE));
             device::resend(&raw).map_err(unsupported).inspect_err(detached)?;
         }
-        let (unmounter, number) = (session.unmount_callable(), attach::device_of(dir).inspect_err(detached)?);
+        let (unmounter, number) = (session.as_mut().map(Session::unmount_callable), attach::device_of(dir).inspect_err(detached)?);
         attach::read_ahead(number);
         edge.cache.start(&*edge.backend.volume, &raw, number).inspect_err(detached)?;
         let buffers = (by_ring && journal.is_some()).then(|| resume::new_buffers(plan(options))).flatten();
         let (journal, threads) = (journal.cloned().unwrap_or_default(), options.threads);
         let connection = Connection { edge, dispatcher, device: raw, number, by_ring, buffers, threads, journal };
         connection.save();
-        Ok(Self { unmounter: Some(unmounter), ..Self::serve(connection, Some(session), dir, options).inspect_err(detached)? })
+        Ok(Self { unmounter, ..Self::serve(connection, session, dir, options).inspect_err(detached)? })
     }
 
     /// Starts the threads.

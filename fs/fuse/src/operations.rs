@@ -20,7 +20,7 @@ use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_EXCHANG
 use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::translator::PendingRead;
 use bytes::Bytes;
-use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, WriteFlags};
+use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, WriteFlags};
 use rustix::fs::{FallocateFlags, OFlags};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,8 +45,8 @@ fn new_gfid(parent: Gfid, name: &[u8], kind: FileKind) -> Gfid {
 }
 
 impl FileSystem for Edge {
-    fn init(self: Arc<Self>, config: &mut KernelConfig) -> InitFlags {
-        self.files.maps_direct.store(config.capabilities().contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP), Ordering::Relaxed);
+    fn init(self: Arc<Self>, offered: InitFlags) -> InitFlags {
+        self.files.maps_direct.store(offered.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP), Ordering::Relaxed);
         let locks =
             if self.backend.volume.has_locks() { InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS } else { InitFlags::empty() };
         // Not FUSE_READDIRPLUS_AUTO: the kernel would take attributes with the first part of a large directory only, and look up the other names.

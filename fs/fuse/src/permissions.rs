@@ -142,7 +142,7 @@ fn may_access(uid: u32, who: &Credentials, attr: &Attr, acl: Res<Bytes>, wanted:
     let acl = match acl {
         Err(Errno::ENODATA | Errno::EOPNOTSUPP) => None,
         // Linux ignores an ACL whose mask is empty.
-        acl => Some(acl?).filter(|_| attr.mode & 0o070 != 0),
+        acl => (attr.mode & 0o070 != 0).then_some(acl?),
     };
     let has_entry = |gid: &u32| *gid == attr.gid || acl.as_ref().is_some_and(|acl| names_group(acl, *gid));
     let mut groups: Vec<u32> = who.groups().filter(has_entry).collect();
@@ -154,7 +154,7 @@ fn may_access(uid: u32, who: &Credentials, attr: &Attr, acl: Res<Bytes>, wanted:
 
 /// Whether an ACL has an `ACL_GROUP` entry for `gid`.
 fn names_group(acl: &[u8], gid: u32) -> bool {
-    acl.get(4..).unwrap_or_default().chunks_exact(8).any(|entry| entry[..2] == [8, 0] && entry[4..] == gid.to_le_bytes())
+    acl.get(4..).unwrap_or_default().as_chunks::<8>().0.iter().any(|entry| entry[..2] == [8, 0] && entry[4..] == gid.to_le_bytes())
 }
 
 /// The checks that the kernel cannot make, and the set-group-id bit where it leaves that to the file system.

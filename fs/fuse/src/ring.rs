@@ -52,8 +52,6 @@ use std::time::{Duration, Instant};
 
 /// The kernel's switch, for all of FUSE: `Y` or `N`.
 const SWITCH: &str = "/sys/module/fuse/parameters/enable_uring";
-/// The kernel's `FUSE_OVER_IO_URING`, which fuser has no name for.
-pub(super) const CAPABILITY: u64 = 1 << 41;
 /// What a request takes that waits for nothing.
 const SHORT: Duration = Duration::from_micros(200);
 /// What takes longer has been held up, and whatever else changes something may be.

@@ -141,7 +141,9 @@ impl Dispatcher {
     pub(super) fn serve_without_reply(&self, call: Call<'_>, sent: &[u8]) -> bool {
         match call.opcode {
             opcode::FORGET => self.fs.forget(call.ino, call.op.u64(0)),
-            opcode::BATCH_FORGET => sent.chunks_exact(16).map(Numbers).for_each(|one| self.fs.forget(INodeNo(one.u64(0)), one.u64(8))),
+            opcode::BATCH_FORGET => {
+                sent.as_chunks::<16>().0.iter().map(|one| Numbers(one)).for_each(|one| self.fs.forget(INodeNo(one.u64(0)), one.u64(8)))
+            }
             opcode::INTERRUPT => return self.fs.interrupt(call.op.u64(0)),
             _ => return false,
         }

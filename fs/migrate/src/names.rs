@@ -90,9 +90,7 @@ impl Migration<'_> {
             );
             let (id, is_dir, group) = match pointer {
                 Some(Pointer { to, kind }) => (Some(to), kind == FileKind::Dir, Some(self.plan.group_of(to))),
-                None => {
-                    (node.id, node.is_dir(), Some(self.plan.bricks[*brick].group).filter(|_| !node.is_dir() || from != Format::Gluster))
-                }
+                None => (node.id, node.is_dir(), (!node.is_dir() || from != Format::Gluster).then_some(self.plan.bricks[*brick].group)),
             };
             // Files without an ID were put on a brick by hand, and are not known to be equal.
             let same = objects.iter().position(|(o, _)| (o.id, o.is_dir, o.group) == (id, is_dir, group) && (id.is_some() || is_dir));

@@ -26,7 +26,7 @@ pub(crate) const OBSTACLE: &str = "/obstacle ";
 pub(crate) const WARNING: &str = "/warning ";
 
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
-    postcard::to_extend(message, vec![VERSION]).expect("plain data").into()
+    brickraft_vocabulary::wire::append(message, vec![VERSION]).into()
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T> {

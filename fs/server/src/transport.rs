@@ -33,7 +33,7 @@ impl Message {
     /// # Panics
     /// If `head` is not plain data.
     pub fn encode(id: u64, head: &impl Serialize, payload: Bytes) -> Self {
-        Self { id, head: postcard::to_extend(head, Vec::with_capacity(HEAD_BYTES_USUAL)).expect("plain data").into(), payload }
+        Self { id, head: brickraft_vocabulary::wire::append(head, Vec::with_capacity(HEAD_BYTES_USUAL)).into(), payload }
     }
 
     /// `what` names the message in the error.

@@ -54,7 +54,9 @@ pub fn permits(attr: &Attr, list: Option<&[u8]>, who: User, want: u32) -> bool {
         return false;
     }
     let entries: Vec<(u16, u32, u32)> = entries
-        .chunks_exact(8)
+        .as_chunks::<8>()
+        .0
+        .iter()
         .map(|e| (u16::from_le_bytes([e[0], e[1]]), u16::from_le_bytes([e[2], e[3]]).into(), u32::from_le_bytes([e[4], e[5], e[6], e[7]])))
         .collect();
     let mask = entries.iter().find(|e| e.0 == TAG_MASK).map_or(u32::MAX, |e| e.1);
@@ -71,7 +73,7 @@ pub fn permits(attr: &Attr, list: Option<&[u8]>, who: User, want: u32) -> bool {
 
 /// The groups that have an entry of their own in an ACL.
 pub fn named_groups(list: &[u8]) -> impl Iterator<Item = u32> {
-    let entries = list.get(4..).unwrap_or_default().chunks_exact(8);
+    let entries = list.get(4..).unwrap_or_default().as_chunks::<8>().0.iter();
     entries.filter(|e| u16::from_le_bytes([e[0], e[1]]) == TAG_GROUP).map(|e| u32::from_le_bytes([e[4], e[5], e[6], e[7]]))
 }
 
@@ -84,9 +86,9 @@ pub fn inherit(default: &[u8], mode: u32) -> Option<(Option<Vec<u8>>, u32)> {
     }
     let mut out = default.to_vec();
     let tag = |e: &[u8]| u16::from_le_bytes([e[0], e[1]]);
-    let has_mask = rest.chunks_exact(8).any(|e| tag(e) == TAG_MASK);
+    let has_mask = rest.as_chunks::<8>().0.iter().any(|e| tag(e) == TAG_MASK);
     let mut new_mode = mode & !0o777;
-    for entry in out[4..].chunks_exact_mut(8) {
+    for entry in out[4..].as_chunks_mut::<8>().0 {
         let shift = match tag(entry) {
             TAG_USER_OBJ => Some(6),
             TAG_MASK => Some(3),
@@ -101,7 +103,7 @@ pub fn inherit(default: &[u8], mode: u32) -> Option<(Option<Vec<u8>>, u32)> {
             new_mode |= u32::from(perm) << shift;
         }
     }
-    let extended = rest.chunks_exact(8).any(|e| !matches!(tag(e), TAG_USER_OBJ | TAG_GROUP_OBJ | TAG_OTHER));
+    let extended = rest.as_chunks::<8>().0.iter().any(|e| !matches!(tag(e), TAG_USER_OBJ | TAG_GROUP_OBJ | TAG_OTHER));
     Some((extended.then_some(out), new_mode))
 }
 

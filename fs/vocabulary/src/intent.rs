@@ -145,7 +145,7 @@ impl Intent {
     #[must_use]
     pub fn record(&self) -> Fop {
         let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
-        let bytes = postcard::to_allocvec(self).expect("plain data");
+        let bytes = postcard::to_vec(self).expect("plain data");
         let target = bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect();
         Fop::Symlink {
             parent: Gfid::INTENTS,

@@ -34,7 +34,7 @@ impl<K, V> Table<K, V> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(64)).expect("plain data")
+    crate::wire::append(value, Vec::with_capacity(64))
 }
 
 #[derive(Debug, Default)]
@@ -108,7 +108,8 @@ impl Saved {
     pub fn rows<K: DeserializeOwned, V: DeserializeOwned>(&self, table: Table<K, V>) -> io::Result<Vec<(K, V)>> {
         let prefix = encode(&(table.0, self.group));
         let rows = self.rows.range(prefix.clone()..).map_while(|(key, value)| Some((key.strip_prefix(&prefix[..])?, value)));
-        let rows: postcard::Result<_> = rows.map(|(key, value)| Ok((postcard::from_bytes(key)?, postcard::from_bytes(value)?))).collect();
+        let rows: Result<_, postcard::DeserializerError<_, _>> =
+            rows.map(|(key, value)| Ok((postcard::from_bytes(key)?, postcard::from_bytes(value)?))).collect();
         rows.map_err(|e| io::Error::new(io::ErrorKind::InvalidData, format!("table {} of the mount's journal: {e}", table.0)))
     }
 

@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_table_of_bytes_agrees_with_it() {
-        use rand::{Rng, SeedableRng};
+        use rand::{RngExt, SeedableRng};
         let mut rng = rand::rngs::SmallRng::seed_from_u64(5);
         let (mut t, mut model) = (LockTable::default(), [[None::<bool>; 24]; 4]);
         for step in 0..20_000 {

@@ -7,6 +7,7 @@
 use crate::fop::{Bucket, Errno, Gfid};
 use crate::group::BrickId;
 use crate::key::SessionKey;
+use brickraft_driver::compat::decode_error;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -28,16 +29,16 @@ pub trait Tagged: Serialize + DeserializeOwned {
 
     /// The tag and the message.
     fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, Self::TAG.to_vec()).expect("plain data")
+        crate::wire::append(self, Self::TAG.to_vec())
     }
 
     /// Splits this message, if there is one, off the start of `head`.
     ///
     /// # Errors
     /// It is malformed.
-    fn split(head: &[u8]) -> Result<(Option<Self>, &[u8]), postcard::Error> {
+    fn split(head: &[u8]) -> Result<(Option<Self>, &[u8]), postcard1::Error> {
         let Some(tagged) = head.strip_prefix(Self::TAG) else { return Ok((None, head)) };
-        postcard::take_from_bytes(tagged).map(|(message, rest)| (Some(message), rest))
+        postcard::take_from_bytes(tagged).map(|(message, rest)| (Some(message), rest)).map_err(decode_error)
     }
 
     /// `None`: it is another message, or malformed.

@@ -152,7 +152,7 @@ impl Layout {
     /// takes to truncate them. The head must not grow until the layout is stored without that flag.
     #[must_use]
     pub fn encode(&self, ends_at_size: bool) -> Bytes {
-        postcard::to_allocvec(&(FORMAT, ends_at_size, self)).unwrap_or_default().into()
+        postcard::to_vec(&(FORMAT, ends_at_size, self)).unwrap_or_default().into()
     }
 
     /// The layout of a head of this `size`, and the flag that it was encoded with.

@@ -27,7 +27,7 @@ pub fn of_root_group_member(caller: &Caller) -> Option<Vec<u32>> {
 /// Never: it is plain data.
 #[must_use]
 pub fn encode(message: &ClientMessage, hold: u64, user: User, no_atime: NoAtime, groups: &[u32]) -> Vec<u8> {
-    postcard::to_allocvec(&(message, hold, user, no_atime, groups)).expect("plain data")
+    postcard::to_vec(&(message, hold, user, no_atime, groups)).expect("plain data")
 }
 
 /// The groups in the head of a request, if it has any.

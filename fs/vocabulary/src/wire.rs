@@ -8,6 +8,7 @@ use crate::group::{BrickId, GroupConfig, ReplicaError};
 use crate::key::SessionKey;
 use crate::level::FormatLevel;
 use crate::steps::Step;
+use brickraft_driver::compat::decode_error;
 use serde::de::DeserializeOwned;
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Serialize, Serializer};
@@ -63,9 +64,17 @@ pub fn greeting_level<T: DeserializeOwned>(head: &[u8]) -> FormatLevel {
     postcard::from_bytes::<(T, FormatLevel)>(head).map_or(FormatLevel::V3, |(_, level)| level)
 }
 
+/// Appends `value` to `bytes`, in postcard.
+#[doc(hidden)]
+#[must_use]
+pub fn append(value: &(impl Serialize + ?Sized), mut bytes: Vec<u8>) -> Vec<u8> {
+    postcard::to_extend(value, &mut bytes).expect("plain data");
+    bytes
+}
+
 /// The next field of a greeting, where its writer knew it.
-fn next<T: DeserializeOwned>(rest: &[u8]) -> Result<(Option<T>, &[u8]), postcard::Error> {
-    if rest.is_empty() { Ok((None, rest)) } else { postcard::take_from_bytes(rest) }
+fn next<T: DeserializeOwned>(rest: &[u8]) -> Result<(Option<T>, &[u8]), postcard1::Error> {
+    if rest.is_empty() { Ok((None, rest)) } else { postcard::take_from_bytes(rest).map_err(decode_error) }
 }
 
 impl ClientHello {
@@ -73,8 +82,8 @@ impl ClientHello {
     ///
     /// # Errors
     /// It is none.
-    pub fn read(head: &[u8]) -> Result<Self, postcard::Error> {
-        let ((brick, session), rest) = postcard::take_from_bytes(head)?;
+    pub fn read(head: &[u8]) -> Result<Self, postcard1::Error> {
+        let ((brick, session), rest) = postcard::take_from_bytes(head).map_err(decode_error)?;
         let (silence_ms, rest) = next(rest)?;
         let (key, rest) = next(rest)?;
         let (was_alone, rest) = next(rest)?;
@@ -218,12 +227,12 @@ impl ClientMessage {
     /// Never: it is plain data.
     #[must_use]
     pub fn encode(&self, behind: Behind) -> Vec<u8> {
-        let mut head = postcard::to_allocvec(self).expect("plain data");
+        let mut head = postcard::to_vec(self).expect("plain data");
         if behind != Behind::default() {
-            head = postcard::to_extend(&behind.hold, head).expect("plain data");
+            head = append(&behind.hold, head);
         }
         match behind.user {
-            Some(user) => postcard::to_extend(&user, head).expect("plain data"),
+            Some(user) => append(&user, head),
             None => head,
         }
     }
@@ -235,14 +244,14 @@ impl ClientMessage {
     #[must_use]
     pub fn encode_with(&self, hold: u64, user: User, no_atime: NoAtime) -> Vec<u8> {
         let head = self.encode(Behind { hold, user: Some(user) });
-        if no_atime == NoAtime::default() { head } else { postcard::to_extend(&no_atime, head).expect("plain data") }
+        if no_atime == NoAtime::default() { head } else { append(&no_atime, head) }
     }
 
     /// Reads both back.
     ///
     /// # Errors
     /// It is none.
-    pub fn read(head: &[u8]) -> Result<(Self, Behind), postcard::Error> {
+    pub fn read(head: &[u8]) -> Result<(Self, Behind), postcard1::Error> {
         Self::read_with(head).map(|(message, behind, _)| (message, behind))
     }
 
@@ -250,17 +259,17 @@ impl ClientMessage {
     ///
     /// # Errors
     /// It is no message.
-    pub fn read_with(head: &[u8]) -> Result<(Self, Behind, NoAtime), postcard::Error> {
-        let (message, rest) = postcard::take_from_bytes(head)?;
+    pub fn read_with(head: &[u8]) -> Result<(Self, Behind, NoAtime), postcard1::Error> {
+        let (message, rest) = postcard::take_from_bytes(head).map_err(decode_error)?;
         if rest.is_empty() {
             return Ok((message, Behind::default(), NoAtime::default()));
         }
-        let (hold, rest) = postcard::take_from_bytes(rest)?;
+        let (hold, rest) = postcard::take_from_bytes(rest).map_err(decode_error)?;
         if rest.is_empty() {
             return Ok((message, Behind { hold, user: None }, NoAtime::default()));
         }
-        let (user, rest) = postcard::take_from_bytes(rest)?;
-        let no_atime = if rest.is_empty() { NoAtime::default() } else { postcard::from_bytes(rest)? };
+        let (user, rest) = postcard::take_from_bytes(rest).map_err(decode_error)?;
+        let no_atime = if rest.is_empty() { NoAtime::default() } else { postcard::from_bytes(rest).map_err(decode_error)? };
         Ok((message, Behind { hold, user: Some(user) }, no_atime))
     }
 }
@@ -349,8 +358,8 @@ impl NoticeHello {
     ///
     /// # Errors
     /// It is none.
-    pub fn read(head: &[u8]) -> Result<Self, postcard::Error> {
-        let ((brick, session), rest) = postcard::take_from_bytes(head)?;
+    pub fn read(head: &[u8]) -> Result<Self, postcard1::Error> {
+        let ((brick, session), rest) = postcard::take_from_bytes(head).map_err(decode_error)?;
         Ok(Self { brick, session, key: next(rest)?.0 })
     }
 }
@@ -390,7 +399,7 @@ mod tests {
     #[test]
     fn older_servers_pass_over_what_stands_behind_a_message() {
         let message = ClientMessage::Op { op: 1, acked: 0, retry: false, epoch: 3, fence: 0, fop: Fop::StatFs };
-        assert_eq!(message.encode(Behind::default()), postcard::to_allocvec(&message).expect("plain data"));
+        assert_eq!(message.encode(Behind::default()), postcard::to_vec(&message).expect("plain data"));
         for hold in [0, 1, u64::MAX] {
             for user in [None, Some(User { uid: 0, gid: 7 }), Some(User { uid: u32::MAX, gid: 0 })] {
                 let (behind, head) = (Behind { hold, user }, message.encode(Behind { hold, user }));
@@ -419,7 +428,7 @@ mod tests {
             was_alone: Some(true),
             reclaims: Some(vec![Bucket(7)]),
         };
-        let head = postcard::to_allocvec(&hello).expect("plain data");
+        let head = postcard::to_vec(&hello).expect("plain data");
         assert_eq!(ClientHello::read(&head), Ok(hello.clone()));
         assert_eq!(greeting_level::<ClientHello>(&head), FormatLevel::NEWEST);
         let head = &head[..head.len() - 1];
@@ -432,7 +441,7 @@ mod tests {
             assert_eq!(ClientHello::read(&head[..head.len() - shorter]), Ok(expected));
         }
         let hello = NoticeHello { brick: 1, session: 2, key };
-        let head = postcard::to_allocvec(&hello).expect("plain data");
+        let head = postcard::to_vec(&hello).expect("plain data");
         assert_eq!(NoticeHello::read(&head), Ok(hello.clone()));
         assert_eq!(NoticeHello::read(&head[..2]), Ok(NoticeHello { key: None, ..hello }));
         assert!(ClientHello::read(&head[..3]).is_err());

@@ -7,7 +7,6 @@
 use crate::tls::{Acceptor, Connector, TlsError, certificates, chain, roots, setup};
 use crate::trust::Anybody;
 use rustls::client::WebPkiServerVerifier;
-use rustls::crypto::ring;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{AlertDescription, CertificateError, ClientConfig, ServerConfig};
 use std::fmt;
@@ -70,7 +69,7 @@ impl Identity {
     /// # Errors
     /// The parts do not fit together.
     pub fn acceptor(&self) -> Result<Acceptor, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::tls::crypto_provider());
         let trusted = Arc::new(roots(&certificates("credential", self.trusted.as_bytes())?)?);
         let clients =
             WebPkiClientVerifier::builder_with_provider(trusted, provider.clone()).allow_unauthenticated().build().map_err(setup)?;
@@ -85,7 +84,7 @@ impl Identity {
     /// # Errors
     /// The parts do not fit together.
     pub fn connector(&self) -> Result<Connector, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::tls::crypto_provider());
         let trusted = Arc::new(roots(&certificates("credential", self.trusted.as_bytes())?)?);
         let servers = WebPkiServerVerifier::builder_with_provider(trusted, provider.clone()).build().map_err(setup)?;
         let (certificates, key) = chain(self.own.as_bytes(), self.own.as_bytes())?;
@@ -131,7 +130,7 @@ impl Pool {
 /// # Errors
 /// None that is known of.
 pub fn first_contact() -> Result<Connector, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crate::tls::crypto_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]).map_err(setup)?;
     let config = builder.dangerous().with_custom_certificate_verifier(Arc::new(Anybody)).with_no_client_auth();
     Ok(Connector::new(config).expecting(ANY_SERVER))

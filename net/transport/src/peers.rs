@@ -219,7 +219,7 @@ async fn answer_members(me: &Me, mut write: impl AsyncWrite + Unpin) -> io::Resu
         };
         (members, MemberHealth { disk_stalled: status.disk_stalled })
     };
-    let head = postcard::to_allocvec(&answer).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+    let head = postcard::to_vec(&answer).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
     write.write_all(&encode(0, &head, 0)).await?;
     write.shutdown().await
 }
@@ -366,7 +366,7 @@ fn update_links(me: &Rc<Me>, links: &mut Links, lost: &mpsc::Sender<NodeId>) {
             continue;
         }
         let hello = MemberHello { cluster_id: me.who.cluster_id, from: me.who.id, to: peer, kind: me.who.kind };
-        let hello = Bytes::from(postcard::to_allocvec(&hello).expect("plain data"));
+        let hello = Bytes::from(postcard::to_vec(&hello).expect("plain data"));
         let (traffic, lost) = (me.traffic.of(peer), lost.clone());
         traffic.connected.store(false, Ordering::Relaxed);
         let (counted, owner) = (traffic.clone(), me.clone());

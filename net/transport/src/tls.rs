@@ -19,6 +19,12 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 /// A handshake that takes longer is given up.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// ring's cryptography, which needs only a C compiler, and which signs the store's tokens too.
+#[expect(deprecated, reason = "rustls prefers providers with post-quantum key exchange")]
+pub(crate) fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 /// Why TLS cannot be set up.
 #[derive(Debug, Error)]
 pub enum TlsError {
@@ -124,7 +130,7 @@ impl Policy {
     }
 
     fn provider(&self) -> Result<Arc<CryptoProvider>, TlsError> {
-        let mut provider = ring::default_provider();
+        let mut provider = crypto_provider();
         if self.suites.is_empty() {
             return Ok(Arc::new(provider));
         }

@@ -3,7 +3,7 @@
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
-use rustls::crypto::{ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -106,7 +106,7 @@ macro_rules! verify_signatures {
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls12_signature(message, cert, dss, &ring::default_provider().signature_verification_algorithms)
+            verify_tls12_signature(message, cert, dss, &crate::tls::crypto_provider().signature_verification_algorithms)
         }
 
         fn verify_tls13_signature(
@@ -115,11 +115,11 @@ macro_rules! verify_signatures {
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(message, cert, dss, &ring::default_provider().signature_verification_algorithms)
+            verify_tls13_signature(message, cert, dss, &crate::tls::crypto_provider().signature_verification_algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            ring::default_provider().signature_verification_algorithms.supported_schemes()
+            crate::tls::crypto_provider().signature_verification_algorithms.supported_schemes()
         }
     };
 }

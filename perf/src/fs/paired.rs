@@ -9,7 +9,8 @@ pub(super) fn ratio(ours: &[f64], theirs: &[f64], rounds: usize) -> Option<Strin
     if ours.len() != rounds || theirs.len() != rounds {
         return None;
     }
-    let ratios: Vec<f64> = ours.chunks_exact(2).zip(theirs.chunks_exact(2)).map(|(a, b)| (a[0] / b[0] * a[1] / b[1]).sqrt()).collect();
+    let ratios: Vec<f64> =
+        ours.as_chunks::<2>().0.iter().zip(theirs.as_chunks::<2>().0).map(|(a, b)| (a[0] / b[0] * a[1] / b[1]).sqrt()).collect();
     let Spread { median, lowest, highest } = Spread::of(&ratios)?;
     Some(format!("{median:.2}x ({lowest:.2}-{highest:.2})"))
 }

@@ -146,7 +146,7 @@ pub(crate) fn until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Resu
 
 /// Bytes that do not compress.
 pub(crate) fn pattern(bytes: usize) -> Vec<u8> {
-    use rand::{RngCore, SeedableRng};
+    use rand::{Rng, SeedableRng};
     let mut content = vec![0; bytes];
     rand::rngs::SmallRng::seed_from_u64(1).fill_bytes(&mut content);
     content

@@ -7,7 +7,7 @@ use super::cluster::{Cluster, MEMBERS, Programs, System};
 use super::grpc::{CallError, Connection};
 use super::load::{Client, Op, PUT_KEYS, Source};
 use anyhow::{Context, Result};
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde::Serialize;
 use std::ops::Range;
 use std::rc::Rc;

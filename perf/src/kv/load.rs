@@ -10,7 +10,7 @@ use brickraft_net::etcd::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;

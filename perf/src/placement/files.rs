@@ -5,7 +5,7 @@
 //! Bolosky, Douceur, Lorch, FAST 2007). Our own are the ends of both tails, which those of personal computers do not have.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const BUCKETS: usize = brickraft_volume::placement::BUCKETS;
 /// The logarithm of a file's bytes: mean and deviation.

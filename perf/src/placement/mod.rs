@@ -10,7 +10,7 @@ use brickraft_volume::placement::{BUCKETS, Loads};
 use brickraft_volume::record::BucketTable;
 use files::{Contents, Files, Kind, Limits};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use std::fmt::Write as _;
 use std::hint::black_box;

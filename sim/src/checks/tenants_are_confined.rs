@@ -75,7 +75,7 @@ pub fn check(view: &VolumeView, own: Gfid, dir: Gfid, secret: &Attr) {
         }
     }
     let read =
-        postcard::to_allocvec(&DirectRead { epoch, gfid, offset: 0, len: 1, size: secret.size, mtime: secret.mtime }).expect("plain data");
+        postcard::to_vec(&DirectRead { epoch, gfid, offset: 0, len: 1, size: secret.size, mtime: secret.mtime }).expect("plain data");
     for &brick in &group.in_sync {
         let mut direct =
             Network.connect_to_read(&view.bricks[&brick], &NoticeHello { brick, session, key: None }, TIMEOUT).expect("it runs");

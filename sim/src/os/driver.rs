@@ -2,7 +2,7 @@
 
 use super::scheduler::{self, Clock, TimerId, with};
 use brickraft_driver::{Driver, Limit, LocalFuture};
-use rand::Rng;
+use rand::RngExt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};

@@ -99,7 +99,7 @@ impl BrickDisk {
         let old = std::mem::replace(self, self.backup());
         old.state().speed = Speed::Normal;
         let store = &mut self.state().store;
-        if power_cut { store.power_cut(&mut rng()) } else { store.process_killed(&mut rng()) }
+        if power_cut { store.cut_power(&mut rng()) } else { store.kill_process(&mut rng()) }
     }
 
     /// Blocks the calling thread for as long as an access takes beyond the normal.
@@ -116,7 +116,7 @@ impl BrickDisk {
     pub fn open(&self) -> OpenBrick {
         self.wait();
         let mut state = self.state();
-        state.store.process_killed(&mut rng());
+        state.store.kill_process(&mut rng());
         (state.failed, state.due, state.waiting) = (false, None, None);
         OpenBrick { disk: self.clone(), dirty: OnceCell::new() }
     }

@@ -33,7 +33,7 @@ const WAIT_SLICE: Duration = ms(200);
 
 /// The first message of a connection.
 fn greeting(preface: Preface, hello: &impl Serialize) -> Packet {
-    Packet { id: 0, head: postcard::to_allocvec(hello).expect("plain data").into(), payload: preface.bytes().to_vec().into() }
+    Packet { id: 0, head: postcard::to_vec(hello).expect("plain data").into(), payload: preface.bytes().to_vec().into() }
 }
 
 async fn connect(address: &str, greeting: Packet, limit: Duration) -> io::Result<Socket> {

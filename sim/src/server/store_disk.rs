@@ -81,7 +81,7 @@ impl StoreFile {
     }
 }
 
-impl redb::StorageBackend for StoreFile {
+impl redb4::StorageBackend for StoreFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.lock().current.len as u64)
     }

@@ -7,6 +7,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+/// Crates whose types the releases name, each with our name for the version that they used. Another version's types are other types.
+const OLD_VERSIONS: [(&str, &str); 4] =
+    [("jsonwebtoken", "jsonwebtoken11"), ("postcard", "postcard1"), ("rand", "rand09"), ("redb", "redb4")];
+
 /// The API as it is now.
 struct Api {
     facts: BTreeMap<String, Vec<String>>,
@@ -63,6 +67,7 @@ fn the_public_api_of_each_release_is_kept() {
         let unpacked = Command::new("xz").arg("-dc").arg(&file).output().expect("run xz");
         assert!(unpacked.status.success(), "unpack {}", file.display());
         let (list, release) = (String::from_utf8(unpacked.stdout).unwrap(), file.file_stem().unwrap().display());
+        let list = OLD_VERSIONS.iter().fold(list, |list, (name, ours)| list.replace(&format!("{name}::"), &format!("{ours}::")));
         let known = fs::read_to_string(file.with_extension("broken")).unwrap_or_default();
         let (known, broken) = (known.lines().filter(|line| line.contains('\t')).collect(), api.breaks(&list));
         problems.extend(broken.difference(&known).map(|line| format!("{release} had: {line}")));

@@ -100,8 +100,8 @@ fn of_impl(scope: Scope<'_>, block: &ItemImpl, is_listed_with_trait: bool) -> Ve
     match &block.trait_ {
         None => block.items.iter().flat_map(member).collect(),
         Some(_) if is_listed_with_trait => vec![format!("impl for {}", scope.ty(&block.self_ty))],
-        Some((_, path, _)) if path.is_ident("Drop") || !is_nameable(scope, path) => Vec::new(),
-        Some((_, path, _)) => vec![format!("impl {}", scope.trait_name(path))],
+        Some((path, _)) if path.is_ident("Drop") || !is_nameable(scope, path) => Vec::new(),
+        Some((path, _)) => vec![format!("impl {}", scope.trait_name(path))],
     }
 }
 

@@ -115,9 +115,9 @@ impl Workspace {
         }
         for (module, block) in std::mem::take(&mut this.unsorted_impls) {
             let of_type = if let Type::Path(own) = &*block.self_ty { Some(&own.path) } else { None };
-            let paths = of_type.into_iter().chain(block.trait_.iter().map(|(_, path, _)| path));
+            let paths = of_type.into_iter().chain(block.trait_.iter().map(|(path, _)| path));
             let owner = paths.map(|path| this.resolve_type(module, path)).find(|target| matches!(target, Target::Item(_)));
-            if let (Some((_, implemented, _)), Some(any)) = (&block.trait_, block.generics.type_params().next())
+            if let (Some((implemented, _)), Some(any)) = (&block.trait_, block.generics.type_params().next())
                 && of_type.is_some_and(|path| path.is_ident(&any.ident))
                 && let [syn::TypeParamBound::Trait(bound)] = Vec::from_iter(&any.bounds)[..]
             {

@@ -66,13 +66,19 @@ impl Scope<'_> {
     /// The signature, and that the function is `const` if it is.
     pub fn function(self, name: &str, signature: &Signature) -> Vec<String> {
         let input = |input: &FnArg| match input {
-            FnArg::Receiver(receiver) => format!("self: {}", self.ty(&receiver.ty)),
+            FnArg::Receiver(receiver) => match &receiver.kind {
+                syn::ReceiverKind::Typed(_, ty) => format!("self: {}", self.ty(ty)),
+                syn::ReceiverKind::Reference(_, lifetime, mutable) => {
+                    format!("self: {}", self.ty(&syn::parse_quote!(&#lifetime #mutable Self)))
+                }
+                _ => format!("self: {}", self.ty(&syn::parse_quote!(Self))),
+            },
             FnArg::Typed(parameter) => self.ty(&parameter.ty),
         };
-        let Signature { asyncness, unsafety, constness, generics, inputs, output, .. } = signature;
+        let Signature { asyncness, safety, constness, generics, inputs, output, .. } = signature;
         let inputs = inputs.iter().map(input).collect::<Vec<_>>().join(", ");
         let output = if let ReturnType::Type(_, ty) = output { format!(" -> {}", self.ty(ty)) } else { String::new() };
-        let full = format!("{} {name}{}({inputs}){output}", quote!(#asyncness #unsafety fn), self.generics(generics));
+        let full = format!("{} {name}{}({inputs}){output}", quote!(#asyncness #safety fn), self.generics(generics));
         [full].into_iter().chain(constness.map(|_| format!("const fn {name}").trim_end().into())).collect()
     }
 }

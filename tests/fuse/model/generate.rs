@@ -4,7 +4,7 @@ use super::calls::{Call, Io, Metadata, SET_TIME_MAX, Slot, Target, XATTRS};
 use super::system::HEAD_BYTES;
 use crate::users::SHARED_GROUP;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{FallocateFlags, Mode, OFlags, RenameFlags};
 
 pub const USERS: [u32; 4] = [0, 1001, 1002, 1003];

@@ -7,7 +7,7 @@ use super::{SOURCE, with_cluster};
 use brickraft_client::{Client, OpenOptions, errno};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{Gid, Uid, XattrFlags};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use std::collections::BTreeSet;

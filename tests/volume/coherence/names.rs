@@ -1,6 +1,6 @@
 //! A model of a few files that several threads change and read through several mounts.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use std::fs;
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};

@@ -4,7 +4,7 @@ use super::device::{DEVICE_BYTES, Device};
 use crate::lab::{HEAL, Host, Lab};
 use crate::support::{command, output, run, text, wait_for};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{Advice, fadvise};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};

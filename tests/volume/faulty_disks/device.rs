@@ -5,7 +5,7 @@ use crate::support::{Unmount, command, output, run};
 use fuser::{Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, LockOwner, OpenFlags, Request, WriteFlags};
 use fuser::{ReplyAttr, ReplyData, ReplyEmpty, ReplyOpen, ReplyWrite, Session, SessionACL};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::mount::{MountFlags, mount};
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -93,7 +93,7 @@ impl Filesystem for BackingFile {
         reply.attr(&Duration::from_secs(3600), &attr);
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 

@@ -4,7 +4,7 @@ use super::cluster::{BOTH, Cluster};
 use super::device::Behavior;
 use super::rot::flip_bits;
 use crate::lab::HEAL;
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

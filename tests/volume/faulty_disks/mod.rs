@@ -18,7 +18,7 @@ use device::Behavior;
 use faults::Fault;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use snapshots::{Attempt, Snapshots};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! What a file must contain, and what it may contain after its writer got an error.
 
 use crate::support::repeated;
-use rand::Rng;
+use rand::RngExt;
 use std::io;
 use std::path::Path;
 
@@ -11,7 +11,7 @@ const MAGIC: &[u8] = b"FILEDATA";
 const PERIOD_BYTES: usize = 61;
 
 /// The data of one write.
-pub fn file_data(rng: &mut impl Rng, len: usize) -> Vec<u8> {
+pub fn file_data(rng: &mut impl RngExt, len: usize) -> Vec<u8> {
     let period: Vec<u8> = MAGIC.iter().copied().chain(std::iter::repeat_with(|| rng.random_range(1..=255))).take(PERIOD_BYTES).collect();
     repeated(&period, len)
 }

@@ -4,7 +4,7 @@ use super::cluster::{BOTH, Cluster, drop_cache};
 use crate::lab::HEAL;
 use crate::support::{command, output, text, wait_for};
 use brickraft_fs::store::{PlainBrick, XATTR_CHECKSUMS, XATTR_GFID};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 use std::fs::File;

@@ -4,7 +4,7 @@ use super::cluster::{BOTH, Cluster};
 use super::workload::Worker;
 use crate::lab::{HEAL, head};
 use crate::support::{command, output, text, wait_for};
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;

@@ -18,7 +18,7 @@ fn record_key(prefix: u8, name: &str) -> Vec<u8> {
 }
 
 fn encode(record: &impl serde::Serialize) -> Result<Vec<u8>, StoreError> {
-    postcard::to_allocvec(record).map_err(|e| StoreError::Damaged { table: "auth", what: format!("encode: {e}") })
+    postcard::to_vec(record).map_err(|e| StoreError::Damaged { table: "auth", what: format!("encode: {e}") })
 }
 
 /// A row of the table `auth`, from a snapshot in etcd's format.

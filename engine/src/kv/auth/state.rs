@@ -249,7 +249,7 @@ impl AuthState {
     /// Reads the table `auth`.
     pub(in crate::kv) fn load(table: &impl ReadableTable<&'static [u8], &'static [u8]>) -> Result<Self, StoreError> {
         let mut state = Self::default();
-        for item in table.range::<&[u8]>(..)? {
+        for item in table.range(..)? {
             let (key, value) = item?;
             let (key, value) = (key.value(), value.value());
             let broken = || damaged("auth", "record", value);

@@ -10,6 +10,7 @@ use crate::kv::store::lease_info;
 use crate::kv::{SNAPSHOT_CHUNK_BYTES_MAX, Store, StoreError};
 use bytes::{Bytes, BytesMut};
 use prost::Message;
+use redb::ReadableTable as _;
 use ring::digest::{Context, SHA256};
 use std::io;
 
@@ -57,7 +58,7 @@ fn write(base: &Base, cluster_id: u64, layout: Layout, output: Output<'_>) -> Re
     file.put(schema::ORIGIN, &Origin { cluster_id, term: state.term.0, membership, compacted: system.compact }.encode_to_vec())?;
     file.end_bucket(schema::OWN_META)?;
     let table = |name| base.txn.open_table(name).map_err(StoreError::from);
-    for row in table(LEASES)?.range::<&[u8]>(..).map_err(StoreError::from)? {
+    for row in table(LEASES)?.range(..).map_err(StoreError::from)? {
         let (key, value) = row.map_err(StoreError::from)?;
         let lease = lease_info(key.value(), value.value())?;
         file.put(key.value(), &Lease { id: lease.id, ttl_s: lease.ttl_s }.encode_to_vec())?;

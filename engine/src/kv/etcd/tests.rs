@@ -5,7 +5,7 @@ use crate::kv::tests::{U, all, at, b, compact, delete, memory, put, put_lease, r
 use crate::kv::types::{Command, Keyspace, PutRequest};
 use crate::kv::{BackupError, BackupReader, Store};
 use crate::types::Revision;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::io::Cursor;
 
 fn snapshot(store: &Store) -> Vec<u8> {

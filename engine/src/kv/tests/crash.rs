@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::kv::StoreError;
-use redb::StorageBackend;
+use redb4::StorageBackend;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 

@@ -214,7 +214,7 @@ fn files_of_version_3_are_read_and_go_on() {
     let wanted = stream(store.snapshot().unwrap());
     let state = State::decode(&wanted[12..][..State::LEN]).unwrap();
     let disk = LossyDisk::default();
-    let db = Database::builder().create_with_backend(disk.file(TABLES)).unwrap();
+    let db = Database::builder().create_with_backend(crate::kv::compat::Backend(disk.file(TABLES))).unwrap();
     let txn = db.begin_write().unwrap();
     txn.open_table(META).unwrap().insert(META_STATE, &state.encode(3)[..]).unwrap();
     // Header and trailer have no records.

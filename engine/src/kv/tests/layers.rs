@@ -4,7 +4,7 @@ use super::model::{Keys, Model, compare_events, compare_range, random_command};
 use super::*;
 use crate::kv::store::Reading;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// What a reading shows, forward, in reverse, with limits, and of a past revision.

@@ -14,7 +14,7 @@ use super::types::*;
 use super::*;
 use crate::types::{Index, Revision, Term};
 use bytes::Bytes;
-use redb::backends::InMemoryBackend;
+use redb4::backends::InMemoryBackend;
 
 pub(super) const U: Keyspace = Keyspace::User;
 

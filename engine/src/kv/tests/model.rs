@@ -2,7 +2,7 @@
 
 use super::*;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 pub(super) type Keys = BTreeMap<Bytes, KeyValue>;

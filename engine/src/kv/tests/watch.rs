@@ -2,7 +2,7 @@
 
 use super::*;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn request(key: &str, end: &str, start: u64) -> WatchRequest {
     let start_revision = Revision(start);

@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use crate::member::{MemberError, MemberReply, MemberRequest};
 use crate::raft::{ConfChange, MemberInfo};
 use crate::types::NodeId;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::time::Duration;
 
 /// Everybody but `survivor` is lost for good; it is started with the flag, and cut off a few times on the way.

@@ -7,7 +7,7 @@ use crate::kv::auth::{AuthCommand, AuthError, Identity, Permission, PermissionKi
 use crate::kv::types::{Applied, Command, Keyspace, KvError};
 use crate::member::{MemberReply, MemberRequest};
 use crate::types::{NodeId, Revision};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

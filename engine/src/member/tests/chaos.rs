@@ -7,7 +7,7 @@ use super::cluster::{Cluster, put};
 use crate::kv::types::{Applied, Command, Compare, CompareOp, CompareTarget, TxnOp, TxnRequest};
 use crate::member::{MemberError, MemberReply, MemberRequest};
 use crate::types::{NodeId, Revision};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

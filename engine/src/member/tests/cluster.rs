@@ -12,7 +12,7 @@ use crate::types::{NodeId, Revision, Time};
 use crate::wal::WalConfig;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -22,7 +22,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default)]
 pub struct Backend(Arc<Mutex<(Vec<u8>, Vec<u8>)>>);
 
-impl redb::StorageBackend for Backend {
+impl redb4::StorageBackend for Backend {
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.lock().unwrap().0.len() as u64)
     }

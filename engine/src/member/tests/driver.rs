@@ -11,7 +11,7 @@ use crate::member::{Clock, MemberConfig, MemberCore, MemberHandle, PeerMessage, 
 use crate::raft::Membership;
 use crate::types::NodeId;
 use bytes::Bytes;
-use redb::backends::InMemoryBackend;
+use redb4::backends::InMemoryBackend;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

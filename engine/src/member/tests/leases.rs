@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use crate::kv::types::{Command, DeleteRangeRequest, Keyspace, KvError};
 use crate::member::{MemberError, MemberReply, MemberRequest};
 use crate::types::{NodeId, Time};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::time::Duration;
 
 pub const LEASE: i64 = 7;

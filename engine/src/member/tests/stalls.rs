@@ -4,7 +4,7 @@ use super::cluster::{Cluster, put};
 use super::leases::{grant, renew, s};
 use crate::member::MemberRequest;
 use crate::types::NodeId;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::time::Duration;
 
 fn hang(c: &mut Cluster, id: NodeId) {

@@ -165,7 +165,7 @@ fn torn_tails_are_cut_and_do_not_come_back() {
 
 #[test]
 fn random_damage_never_panics() {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let intact = disk(12);
     let names = intact.names();
     for seed in 0..400 {

@@ -4,7 +4,7 @@ use super::super::{LogBatch, Lsn, RecoveredGroup, SnapshotMark, Wal, WalConfig, 
 use crate::io::sim::SimIo;
 use crate::types::{Entry, EntryKind, GroupId, HardState, Index, NodeId, Term};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 pub type State = BTreeMap<GroupId, RecoveredGroup>;

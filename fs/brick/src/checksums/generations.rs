@@ -120,7 +120,7 @@ impl Generations {
     fn save(&mut self, store: &mut dyn SumStore, limit: u32) -> Res<()> {
         // A failed write may have reached the disk.
         self.record.limit = self.record.limit.min(limit);
-        store.set_generations(&postcard::to_allocvec(&Record { limit, ..self.record.clone() }).expect("plain data"))?;
+        store.set_generations(&postcard::to_vec(&Record { limit, ..self.record.clone() }).expect("plain data"))?;
         self.record.limit = limit;
         Ok(())
     }

@@ -42,7 +42,7 @@ impl Header {
 
     pub fn encode(&self) -> Vec<u8> {
         let first = self.mark.0 | if self.inline.is_none() { HAS_COMPANION } else { 0 };
-        let mut bytes = postcard::to_allocvec(&(first.to_le_bytes(), self.size.map_or(0, |size| size + 1))).expect("plain data");
+        let mut bytes = postcard::to_vec(&(first.to_le_bytes(), self.size.map_or(0, |size| size + 1))).expect("plain data");
         bytes.extend(check_bytes(&bytes));
         bytes.extend(checksum::encode(self.inline.as_deref().unwrap_or_default()));
         bytes

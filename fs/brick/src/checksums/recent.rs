@@ -30,7 +30,7 @@ impl RecentRegions {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(&self.changed.keys().collect::<Vec<_>>()).expect("plain data")
+        postcard::to_vec(&self.changed.keys().collect::<Vec<_>>()).expect("plain data")
     }
 
     /// Takes another brick's [`Self::encode`].

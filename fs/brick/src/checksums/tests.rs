@@ -10,7 +10,7 @@ use crate::store::{BrickMeta, DirStore, SimStore};
 use brickraft_vocabulary::checksum::{NO_SUM, SUM_OF_ZEROS, matches};
 use brickraft_vocabulary::fop::{Bucket, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, TimeSpec};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const REGION_BYTES: u64 = REGION_BLOCKS * BLOCK_BYTES;
 
@@ -103,7 +103,7 @@ fn simulated() -> Brick<SimStore> {
 
 impl Brick<SimStore> {
     fn power_cut(&mut self, rng: &mut SmallRng) {
-        self.store.power_cut(rng);
+        self.store.cut_power(rng);
         self.checksums = Checksums::load(&mut self.store);
         self.checksums.enable(&mut self.store);
     }

@@ -30,7 +30,7 @@ impl<'a> Request<'a> {
             Self::Basic(call) => call.clone(),
             Self::Blocks(gfid, BlockCall::Check(ref blocks)) => sums(gfid, blocks, CHECK),
             Self::Blocks(gfid, BlockCall::Fetch(ref blocks)) => sums(gfid, blocks, FETCH),
-            Self::Blocks(gfid, BlockCall::Fix(ref fix)) => set(gfid, FIX, postcard::to_allocvec(fix).expect("plain data")),
+            Self::Blocks(gfid, BlockCall::Fix(ref fix)) => set(gfid, FIX, postcard::to_vec(fix).expect("plain data")),
             Self::Repair(repair) => {
                 HealCall::Batch([&[set(repair.gfid, REPAIR, signature::encode(&repair.signature).into())], repair.writes].concat())
             }
@@ -68,7 +68,7 @@ impl<'a> Request<'a> {
 
 impl Report {
     pub fn encode(&self) -> HealReturn {
-        HealReturn::Data { extents: vec![(0, postcard::to_allocvec(self).expect("plain data").into())] }
+        HealReturn::Data { extents: vec![(0, postcard::to_vec(self).expect("plain data").into())] }
     }
 
     pub fn decode(answer: &HealReturn) -> Option<Self> {

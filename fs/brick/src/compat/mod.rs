@@ -4,3 +4,4 @@
 
 mod heal_calls;
 mod peer_messages;
+mod sim_store;

@@ -12,8 +12,8 @@ impl Message {
     pub fn encode(self) -> (PeerMsg, Bytes) {
         let (epoch, payload) = match self {
             Self::Replication(msg, payload) => return (msg, payload),
-            Self::Announcement(all) => (ANNOUNCEMENT, postcard::to_allocvec(&(all.wants_answer, all.limits, all.features))),
-            Self::Orphans(paging) => (ORPHANS, postcard::to_allocvec(&paging)),
+            Self::Announcement(all) => (ANNOUNCEMENT, postcard::to_vec(&(all.wants_answer, all.limits, all.features))),
+            Self::Orphans(paging) => (ORPHANS, postcard::to_vec(&paging)),
         };
         (PeerMsg::NeedConfig { epoch }, payload.expect("plain data").into())
     }

@@ -281,7 +281,7 @@ impl ChangeSet {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let items: Vec<_> = self.items.iter().map(|(gfid, item)| (gfid, item.names, &item.data)).collect();
-        postcard::to_allocvec(&(&self.buckets, items, &self.names)).expect("plain data")
+        postcard::to_vec(&(&self.buckets, items, &self.names)).expect("plain data")
     }
 
     /// Adds an encoded set. Returns false, and adds nothing, if it is malformed.

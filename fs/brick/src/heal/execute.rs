@@ -54,7 +54,7 @@ pub(crate) fn inspect<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, inspecti
         // The primary answers these, not its store.
         Inspect::BucketSizes | Inspect::Orphans | Inspect::Snapshots => return Err(Errno::EINVAL),
     };
-    postcard::to_allocvec(&answer).map(|encoded| Reply::Data(encoded.into())).map_err(|_| Errno::EIO)
+    postcard::to_vec(&answer).map(|encoded| Reply::Data(encoded.into())).map_err(|_| Errno::EIO)
 }
 
 /// A directory has left the place `before`, so the signature of the directory above it is void.

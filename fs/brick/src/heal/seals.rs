@@ -19,7 +19,7 @@ pub(crate) fn decode(message: &[u8]) -> Option<SealCall> {
 
 /// `None`: that brick does not know the call.
 pub(super) async fn call(cx: &Cx, side: Side, call: SealCall) -> Result<Option<SealReturn>, Errno> {
-    let message = postcard::to_allocvec(&(TAG, call)).expect("plain data");
+    let message = postcard::to_vec(&(TAG, call)).expect("plain data");
     let Some(answer) = cx.wire.exchange(side, message.into()).await else { return Ok(None) };
     match postcard::from_bytes(&answer).unwrap_or(Err(PROTOCOL)) {
         Err(Errno::EINVAL | Errno::EOPNOTSUPP) => Ok(None),

@@ -17,7 +17,7 @@ use brickraft_vocabulary::project::ProjectConfig;
 use brickraft_vocabulary::snapshot::layout::past_dir;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Damage reports that are kept for `volume status`.

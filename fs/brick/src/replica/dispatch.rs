@@ -27,7 +27,7 @@ use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::wire::DirectRead;
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use super::types::*;
 use brickraft_vocabulary::fop::Fop;
 
 fn number(msg: &PeerMsg) -> u8 {
-    postcard::to_allocvec(msg).unwrap()[0]
+    postcard::to_vec(msg).unwrap()[0]
 }
 
 #[test]

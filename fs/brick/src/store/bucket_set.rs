@@ -104,8 +104,8 @@ impl BucketSet {
     pub fn next_from(&self, from: Bucket) -> Option<Bucket> {
         let (first, _) = Self::place(from);
         let mut mask = u64::MAX << (from.0 % 64);
-        for i in first..self.words.len() {
-            let word = self.words[i] & mask;
+        for (i, word) in self.words.iter().enumerate().skip(first) {
+            let word = word & mask;
             if word != 0 {
                 return Some(Bucket((i * 64) as u16 + word.trailing_zeros() as u16));
             }
@@ -126,7 +126,7 @@ impl BucketSet {
         if bytes.len() != BUCKET_COUNT / 8 {
             return None;
         }
-        let words: Vec<u64> = bytes.chunks_exact(8).map(|c| u64::from_le_bytes(c.try_into().expect("8 bytes"))).collect();
+        let words: Vec<u64> = bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
         let len = words.iter().map(|w| w.count_ones() as usize).sum();
         Some(Self { words, len })
     }
@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(s.iter().collect::<Vec<_>>(), [Bucket(5), Bucket(64), Bucket(65_535)]);
         assert_eq!(s.next_from(Bucket(6)), Some(Bucket(64)));
         assert_eq!(BucketSet::from_bytes(&s.to_bytes()), Some(s.clone()));
-        let coded = postcard::to_allocvec(&s).unwrap();
+        let coded = postcard::to_vec(&s).unwrap();
         assert_eq!(postcard::from_bytes::<BucketSet>(&coded).unwrap(), s);
         assert!(postcard::from_bytes::<BucketSet>(&[1, 0]).is_err());
         assert!(s.remove(Bucket(64)) && !s.remove(Bucket(64)));

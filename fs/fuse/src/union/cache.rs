@@ -4,8 +4,8 @@
 //! and with `udba=notify` for either (below).
 //!
 //! After a change of branches the mount is remounted as it is. The kernel then drops all names that nobody uses, those that
-//! do not exist among them. Names in use are told to expire (the flag of Linux 6.2, written to /dev/fuse by hand, since
-//! fuser does not know it; on older kernels names live for ten seconds at most), and attributes and pages of all live
+//! do not exist among them. Names in use are told to expire (the flag of Linux 6.2;
+//! on older kernels names live for ten seconds at most), and attributes and pages of all live
 //! inodes are dropped. FUSE_NOTIFY_INC_EPOCH (6.16) would be simpler, but it takes away what is mounted within the union, a
 //! container's /proc for one: tried, and tested against.
 //!
@@ -17,7 +17,7 @@ use super::attach::{self, Place};
 use super::opens::Opens;
 use crate::wire::Out;
 use brickraft_union::Udba;
-use fuser::{INodeNo, InitFlags, Notifier};
+use fuser::InitFlags;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -100,8 +100,13 @@ impl Kernel {
 
 /// Drops a node's attributes. Waits for nothing, so from any thread: the request that is being served may be the reason.
 pub(super) fn drop_attributes(device: &OwnedFd, node: u64) {
+    invalidate_inode(device, node, NO_DATA);
+}
+
+/// Drops a node's attributes, and its data from `offset` on.
+fn invalidate_inode(device: &OwnedFd, node: u64, offset: u64) {
     let mut message = [0; 40];
-    Out::new(&mut message).u32(40).u32(INVAL_INODE).u64(0).u64(node).u64(NO_DATA).u64(0);
+    Out::new(&mut message).u32(40).u32(INVAL_INODE).u64(0).u64(node).u64(offset).u64(0);
     // ENOENT: the kernel does not know it.
     let _ = rustix::io::write(device, &message);
 }
@@ -109,7 +114,6 @@ pub(super) fn drop_attributes(device: &OwnedFd, node: u64) {
 /// Makes the kernel forget, or look again.
 #[derive(Debug)]
 pub struct Invalidator {
-    notifier: Notifier,
     device: Arc<OwnedFd>,
     kernel: Arc<Kernel>,
     opens: Arc<Opens>,
@@ -121,15 +125,9 @@ pub struct Invalidator {
 }
 
 impl Invalidator {
-    pub(super) fn new(
-        notifier: Notifier,
-        device: Arc<OwnedFd>,
-        kernel: Arc<Kernel>,
-        opens: Arc<Opens>,
-        (place, read_only): (Place, bool),
-    ) -> Self {
+    pub(super) fn new(device: Arc<OwnedFd>, kernel: Arc<Kernel>, opens: Arc<Opens>, (place, read_only): (Place, bool)) -> Self {
         let spare = Mutex::new(spare(&device));
-        Self { notifier, device, kernel, opens, place, read_only: AtomicBool::new(read_only), spare }
+        Self { device, kernel, opens, place, read_only: AtomicBool::new(read_only), spare }
     }
 
     /// A remount, also where no descriptor is left.
@@ -197,16 +195,16 @@ impl Invalidator {
     }
 
     /// Under all the numbers that the kernel knows it by.
-    fn inode(&self, ino: u64, offset: i64) {
+    fn inode(&self, ino: u64, offset: u64) {
         for node in [ino].into_iter().chain(self.opens.moved(ino)) {
-            let _ = self.notifier.inval_inode(INodeNo(node), offset, 0);
+            invalidate_inode(&self.device, node, offset);
         }
     }
 
     /// Drops an object's attributes.
     pub(super) fn attributes(&self, ino: u64) {
         self.kernel.sent.fetch_add(1, Ordering::Relaxed);
-        self.inode(ino, -1);
+        self.inode(ino, NO_DATA);
     }
 
     /// Drops all names that nobody uses: the kernel does that at a remount, which changes nothing else.
@@ -216,7 +214,7 @@ impl Invalidator {
         }
     }
 
-    /// fuser does not know the flag: a header of length, number and 0, then parent, length of the name, flags, name and NUL.
+    /// A header of length, number and 0, then parent, length of the name, flags, name and NUL.
     fn expire(&self, parent: u64, name: &[u8]) -> io::Result<()> {
         let len = u32::try_from(33 + name.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
         let mut message = vec![0; len as usize];

@@ -50,7 +50,6 @@ mod running;
 
 use super::attach::{self, MountFlags, What};
 use super::farewell::Farewell;
-use super::handshake::Handshake;
 use super::ring::{Plan, Ring, Transport};
 use super::serve::Dispatcher;
 use brickraft_engine::io::uring::bare;
@@ -146,10 +145,7 @@ impl UnionMount {
         let asked = options.flags.read_only;
         options.flags.read_only |= !union.is_writable();
         let what = What { kind: &options.kind, source: &options.source, flags: options.flags, labels: &options.labels };
-        let device = attach::attach(dir, what)?;
-        let raw = Arc::new(device.try_clone()?);
-        let mut config = fuser::Config::default();
-        config.acl = fuser::SessionACL::All;
+        let raw = Arc::new(attach::attach(dir, what)?);
         let threads = options.threads.max(1);
         // Files are opened, and nothing waits for a network.
         let gathers = options.passthrough && union.is_local();
@@ -172,12 +168,10 @@ impl UnionMount {
             let _ = attach::detach(dir);
         };
         let dispatcher = Dispatcher::new(edge.clone(), farewell.clone());
-        let session = fuser::Session::from_fd(Handshake::new(&dispatcher, by_ring), device, fuser::SessionACL::All, config);
-        let session = session.inspect_err(detached)?;
-        let notifier = session.notifier();
+        super::handshake::answer(&raw, &dispatcher, by_ring).inspect_err(detached)?;
         // Beside rings the device has only FORGETs to tell.
         let (readers, in_bursts) = if by_ring { (1, false) } else { (threads, union.is_local()) };
-        let session = super::device::serve_with(Some(session), Arc::clone(&raw), Arc::clone(&dispatcher), readers, in_bursts);
+        let session = super::device::serve_with(None, Arc::clone(&raw), Arc::clone(&dispatcher), readers, in_bursts);
         let session = session.inspect_err(detached)?;
         let ring = by_ring.then(|| Ring::start(&raw, plan, &dispatcher)).transpose();
         let ring = ring.inspect_err(detached)?;
@@ -185,7 +179,7 @@ impl UnionMount {
         attach::read_ahead(place.device());
         let device = *edge.mounted.get_or_init(|| place.device());
         let connection = Arc::clone(&raw);
-        let invalidator = Arc::new(Invalidator::new(notifier, raw, edge.kernel.clone(), edge.opens.clone(), (place, asked)));
+        let invalidator = Arc::new(Invalidator::new(raw, edge.kernel.clone(), edge.opens.clone(), (place, asked)));
         edge.relief.start(invalidator.clone())?;
         union.start_scout()?;
         union.start_closer()?;

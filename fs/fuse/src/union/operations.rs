@@ -9,7 +9,7 @@ use crate::wire::{Listing, opcode};
 use brickraft_union::{Caller, IdMap, Standing, asked_by};
 use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr, StatFs, if_any};
-use fuser::{INodeNo, InitFlags, KernelConfig, WriteFlags};
+use fuser::{INodeNo, InitFlags, WriteFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
 
@@ -96,15 +96,14 @@ impl Edge {
 }
 
 impl FileSystem for Edge {
-    fn init(self: Arc<Self>, config: &mut KernelConfig) -> InitFlags {
+    fn init(self: Arc<Self>, offered: InitFlags) -> InitFlags {
         let mut wanted = InitFlags::empty();
         wanted.set(InitFlags::FUSE_AUTO_INVAL_DATA, self.options.caching.watch_times);
         // With this the kernel asks for attributes with the first part of a listing only, and looks up all other names one by one.
         wanted.set(InitFlags::FUSE_READDIRPLUS_AUTO, !self.union.is_local());
         wanted.set(InitFlags::FUSE_WRITEBACK_CACHE, self.options.writeback);
         if self.options.passthrough {
-            // A depth of one: another stacking file system may lie on top of the union.
-            let passes = config.capabilities().contains(InitFlags::FUSE_PASSTHROUGH) && config.set_max_stack_depth(1).is_ok();
+            let passes = offered.contains(InitFlags::FUSE_PASSTHROUGH);
             if passes {
                 // OPEN sees O_TRUNC, so a file that is truncated need not be copied up.
                 wanted |= InitFlags::FUSE_PASSTHROUGH | InitFlags::FUSE_ATOMIC_O_TRUNC;
@@ -113,7 +112,7 @@ impl FileSystem for Edge {
             }
             let _ = self.passes.set(passes);
         }
-        self.kernel.found(config.capabilities());
+        self.kernel.found(offered);
         self.life.on(&self.kernel, &self.opens);
         self.union.tell(News(Arc::downgrade(&self)));
         wanted

@@ -40,7 +40,7 @@ fn tag(tree: &Tree<'_>, path: &[u8], name: &'static [u8], value: &[u8]) -> Resul
 /// All earlier changes are durable before the marker is.
 fn set_stage(tree: &Tree<'_>, job: Job, stage: Stage) -> Result<()> {
     tree.sync()?;
-    tag(tree, WORK, MARKER, &postcard::to_allocvec(&(job, stage))?)?;
+    tag(tree, WORK, MARKER, &postcard::to_vec(&(job, stage))?)?;
     tree.apply(WORK, &Op::Sync)
 }
 

@@ -197,7 +197,7 @@ fn read_gluster_xattr(object: &Object, source: &Source, name: &Bytes, node: &mut
         b"trusted.glusterfs.dht.mds" => node.is_metadata_home = true,
         b"trusted.glusterfs.shard.file-size" if node.attributes.kind() == FileType::RegularFile => {
             let shard_bytes = object.get(b"trusted.glusterfs.shard.block-size")?.try_get_u64().unwrap_or(0);
-            node.sharding = Some((shard_bytes, object.get(name)?.try_get_u64()?)).filter(|_| shard_bytes > 0);
+            node.sharding = (shard_bytes > 0).then_some((shard_bytes, object.get(name)?.try_get_u64()?));
         }
         _ if node.is_dir() && source.limit_xattrs.contains(name) => node.attributes.xattrs.push((name.clone(), object.get(name)?)),
         _ => {}

@@ -280,7 +280,7 @@ mod tests {
     }
 
     fn after(changes: impl IntoIterator<Item = Fop>) -> ChangeSet {
-        let mut set = ChangeSet::new(Watched { buckets: vec![0..=u16::MAX], ..Watched::default() });
+        let mut set = ChangeSet::new(Watched { buckets: vec![0..=u16::MAX; 1], ..Watched::default() });
         for fop in changes {
             let mut footprint = Footprint::default();
             footprint.add(&fop, 10, &|query| {

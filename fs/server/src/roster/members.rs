@@ -221,7 +221,8 @@ impl Roster {
             table.recall_all(session);
         }
         self.unlisted.extend(terms.is_only_mount.then_some((session, Unlisted::Group)));
-        let term = Some(table.set_liveness(now, session, Liveness::Active)).filter(|_| !terms.is_only_mount);
+        let term = table.set_liveness(now, session, Liveness::Active);
+        let term = (!terms.is_only_mount).then_some(term);
         SessionReply::Granted(Grant { id: member.id, term, scope, timeout, has_projects: terms.has_projects })
     }
 

@@ -51,7 +51,7 @@ impl WriteQueue {
     }
 
     pub fn put(&mut self, key: String, record: &impl Serialize) -> u64 {
-        self.pending.push_back((key, Some(postcard::to_allocvec(record).expect("plain data"))));
+        self.pending.push_back((key, Some(postcard::to_vec(record).expect("plain data"))));
         self.last()
     }
 

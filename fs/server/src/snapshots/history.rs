@@ -16,7 +16,7 @@ use std::ops::Range;
 
 /// A record leaves out the gfid with which the encoding begins. So most records fit into the inode of their link.
 pub(super) fn encode_object(object: &Object) -> Vec<u8> {
-    postcard::to_allocvec(object).expect("plain data").split_off(size_of::<Gfid>())
+    postcard::to_vec(object).expect("plain data").split_off(size_of::<Gfid>())
 }
 
 fn decode<T: DeserializeOwned>(value: &[u8]) -> Res<T> {

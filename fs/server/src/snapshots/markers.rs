@@ -18,7 +18,7 @@ pub(super) async fn add(job: &Job, markers: &[(Cut, Marker)], state: MarkerState
         batch.push((mkdir(Gfid::FAR, MARKERS_NAME.into(), MARKERS), label.clone()));
     }
     for (cut, marker) in markers {
-        job.add_record(&mut batch, (MARKERS, &cut_name(*cut)), &postcard::to_allocvec(marker).expect("plain data"), &label).await?;
+        job.add_record(&mut batch, (MARKERS, &cut_name(*cut)), &postcard::to_vec(marker).expect("plain data"), &label).await?;
         if let Some((Fop::Symlink { uid, .. }, _)) = batch.last_mut() {
             *uid = state as u32;
         }
@@ -55,7 +55,7 @@ pub(super) async fn forget(job: &Job, cuts: &BTreeSet<Cut>) -> Res {
     let _lock = job.lock(MARKERS).await;
     let links: Vec<_> = job.markers(|markers| {
         let found = markers.iter().rev().skip(1).filter(|(cut, state, _)| *state == MarkerState::Deleted && cuts.contains(cut));
-        found.flat_map(|(cut, _, marker)| record::encode(&cut_name(cut), &postcard::to_allocvec(marker).expect("plain data"))).collect()
+        found.flat_map(|(cut, _, marker)| record::encode(&cut_name(cut), &postcard::to_vec(marker).expect("plain data"))).collect()
     })?;
     job.apply(links.into_iter().map(|(name, _)| Fop::Unlink { parent: MARKERS, name })).await
 }

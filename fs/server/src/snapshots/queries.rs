@@ -44,7 +44,7 @@ impl BrickServer {
                 Err(e) if answers.is_empty() => return Err(e),
                 Err(_) => break,
             };
-            bytes += payload.len() + postcard::to_allocvec(&answer).expect("plain data").len();
+            bytes += payload.len() + postcard::to_vec(&answer).expect("plain data").len();
             if bytes <= PAYLOAD_BYTES_MAX || answers.is_empty() {
                 answers.push(answer);
                 data.push(payload);
@@ -57,7 +57,7 @@ impl BrickServer {
             }
         }
         let data = if data.len() == 1 { data.remove(0) } else { data.concat().into() };
-        Ok((Reply::Data(postcard::to_allocvec(&answers).expect("plain data").into()), data))
+        Ok((Reply::Data(postcard::to_vec(&answers).expect("plain data").into()), data))
     }
 }
 

@@ -97,7 +97,7 @@ impl Saver<'_> {
         let names = needs.iter().filter_map(|need| if let Need::Name(name) = need { Some(name.clone()) } else { None });
         for name in unsaved_names(job, batch, version, object, names.collect()).await? {
             let target = target_of(job.look(Fop::Lookup { parent: self.gfid, name: name.clone() }).await?);
-            job.add_record(batch, (dir, &name), &postcard::to_allocvec(&target).expect("plain data"), &version_label(object)).await?;
+            job.add_record(batch, (dir, &name), &postcard::to_vec(&target).expect("plain data"), &version_label(object)).await?;
         }
         Ok(())
     }

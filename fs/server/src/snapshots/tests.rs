@@ -55,7 +55,7 @@ impl Test {
     }
 
     async fn query(&mut self, query: Query) -> Answered {
-        let (fop, payload) = (Fop::Inspect { gfid: Gfid::FAR, query: Inspection::SNAPSHOTS }, postcard::to_allocvec(&[query][..]).unwrap());
+        let (fop, payload) = (Fop::Inspect { gfid: Gfid::FAR, query: Inspection::SNAPSHOTS }, postcard::to_vec(&[query][..]).unwrap());
         let (Reply::Data(answers), data) = self.call(fop, payload.into()).await? else { panic!("no answers") };
         postcard::from_bytes::<Answers>(&answers).unwrap().remove(0).map(|(answer, _)| (answer, data))
     }

@@ -5,7 +5,7 @@ use crate::config::FREE_SPACE_GOOD_FOR;
 use crate::{CreatePolicy, Layout, Perm, Union, UnionConfig};
 use brickraft_vocabulary::fop::{Errno, FileKind, TimeSpec};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{self, AtFlags, CWD, Mode, OFlags, RenameFlags, XattrFlags};
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

@@ -2,7 +2,7 @@
 
 use super::Op;
 use brickraft_vocabulary::fop::{RENAME_EXCHANGE, RENAME_NOREPLACE};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// A path of at most three components.

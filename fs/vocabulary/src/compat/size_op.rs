@@ -7,7 +7,7 @@ impl SizeOp {
     /// The operation on this file, and its payload.
     #[must_use]
     pub fn on(&self, file: Gfid) -> (Fop, Vec<u8>) {
-        (self.carrier().on(file), postcard::to_allocvec(self).unwrap_or_default())
+        (self.carrier().on(file), postcard::to_vec(self).unwrap_or_default())
     }
 
     /// The request in the payload of `op`, if there is one.

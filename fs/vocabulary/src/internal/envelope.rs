@@ -78,7 +78,7 @@ impl Envelope<'_> {
 impl<'a> Request<'a> {
     /// # Errors
     /// The head is malformed, or is of a kind that this release does not know.
-    pub fn decode(head: &'a [u8]) -> Result<Self, postcard::Error> {
+    pub fn decode(head: &'a [u8]) -> Result<Self, postcard1::Error> {
         if let (Some(request), _) = SessionRequest::split(head)? {
             return Ok(Self::Session(request));
         }

@@ -4,6 +4,7 @@
 use super::{Parts, Rights};
 use crate::fop::Gfid;
 use crate::wire::{LEASE, STILL_CACHED};
+use brickraft_driver::compat::decode_error;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -52,12 +53,12 @@ pub struct Recall {
 }
 
 fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(message, vec![TAG]).expect("plain data")
+    crate::wire::append(message, vec![TAG])
 }
 
-fn decode<T: DeserializeOwned>(head: &[u8]) -> Result<(Option<T>, &[u8]), postcard::Error> {
+fn decode<T: DeserializeOwned>(head: &[u8]) -> Result<(Option<T>, &[u8]), postcard1::Error> {
     let Some(tagged) = head.strip_prefix(&[TAG]) else { return Ok((None, head)) };
-    postcard::take_from_bytes(tagged).map(|(message, rest)| (Some(message), rest))
+    postcard::take_from_bytes(tagged).map(|(message, rest)| (Some(message), rest)).map_err(decode_error)
 }
 
 impl LeaseRequest {
@@ -77,12 +78,12 @@ impl LeaseRequest {
     ///
     /// # Errors
     /// The lease request is malformed, or asks for too much.
-    pub fn decode(head: &[u8]) -> Result<(Option<Self>, &[u8]), postcard::Error> {
+    pub fn decode(head: &[u8]) -> Result<(Option<Self>, &[u8]), postcard1::Error> {
         let (request, rest) = decode::<Self>(head)?;
         let wanted = request.as_ref().map_or(&[][..], |request| &request.wanted);
         let is_simple = |parts: &Parts| parts.is_valid() && parts.ranges().len() <= 1;
         let is_valid = wanted.len() <= WANTED_MAX && wanted.iter().all(|(_, rights)| is_simple(&rights.read) && is_simple(&rights.write));
-        if is_valid { Ok((request, rest)) } else { Err(postcard::Error::DeserializeBadEncoding) }
+        if is_valid { Ok((request, rest)) } else { Err(postcard1::Error::DeserializeBadEncoding) }
     }
 }
 

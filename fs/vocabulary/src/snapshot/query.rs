@@ -124,7 +124,7 @@ impl Query {
 /// # Errors
 /// The request has failed as a whole; `EREMCHG` if the subject of the first query has moved.
 pub fn ask(group: &(impl Translator + ?Sized), caller: &Caller, queries: &[&Query]) -> Result<Vec<Answered>, Errno> {
-    let payload = postcard::to_allocvec(&queries[..queries.len().min(QUERIES_MAX)]).expect("plain data");
+    let payload = postcard::to_vec(&queries[..queries.len().min(QUERIES_MAX)]).expect("plain data");
     let (reply, mut data) = group.call_as(caller, &Inspect::Snapshots.on(Gfid::FAR), &payload)?;
     let Reply::Data(answers) = reply else { return Err(Errno::EIO) };
     let answers: Answers = postcard::from_bytes(&answers).map_err(|_| Errno::EIO)?;

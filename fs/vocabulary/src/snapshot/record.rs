@@ -24,9 +24,7 @@ fn continuation(name: &[u8], sum: [u8; 4], remaining: usize) -> Bytes {
 pub fn encode(name: &Bytes, value: &[u8]) -> Vec<(Bytes, Bytes)> {
     let (sum, count) = (crc32fast::hash(value).to_le_bytes(), value.len().div_ceil(LINK_BYTES_MAX));
     let link = |(bytes, remaining): (&[u8], usize)| {
-        let mut text = postcard::to_allocvec_cobs(&(sum, remaining, bytes)).expect("plain data");
-        // The terminator is the only zero byte.
-        text.pop();
+        let text = cobs::encode_vec(&postcard::to_vec(&(sum, remaining, bytes)).expect("plain data"));
         (if remaining + 1 == count { name.clone() } else { continuation(name, sum, remaining) }, text.into())
     };
     value.chunks(LINK_BYTES_MAX).zip((0..count).rev()).map(link).collect()
@@ -43,7 +41,9 @@ pub fn is_damaged_copy(text: &[u8], other: &[u8]) -> bool {
 }
 
 fn decode(text: &[u8]) -> Option<Link> {
-    postcard::from_bytes_cobs(&mut text.to_vec()).ok()
+    let mut bytes = text.to_vec();
+    let len = cobs::decode_in_place(&mut bytes).ok()?;
+    postcard::from_bytes(&bytes[..len]).ok()
 }
 
 /// The value of this name, if it exists.

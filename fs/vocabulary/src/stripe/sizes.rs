@@ -101,7 +101,7 @@ impl ChunkSizes {
     /// The payload of the reply to [`StripeOp::Get`](super::StripeOp::Get).
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(&(FORMAT, self.clone().xor_with_first_column())).unwrap_or_default()
+        postcard::to_vec(&(FORMAT, self.clone().xor_with_first_column())).unwrap_or_default()
     }
 
     /// The inverse of [`Self::encode`]. No bytes give the default.

@@ -20,7 +20,7 @@ use brickraft_vocabulary::steps::{STEPS_MAX, fits, one_by_one};
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::HashMap;
 use std::sync::Weak;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -13,7 +13,7 @@ use brickraft_vocabulary::steps::{fits, one_by_one};
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;

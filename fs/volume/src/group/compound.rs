@@ -219,23 +219,23 @@ mod tests {
         }
 
         fn call(&mut self, head: &[u8], _: &[u8], _: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
-            if self.hang_ups.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
+            if self.hang_ups.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let (message, _) = ClientMessage::read(head).expect("a message");
             let (head, numbers) = match message {
                 ClientMessage::Op { op, fop, .. } => {
                     let answer: ServerMessage = answer(&fop).map_err(ReplicaError::Errno);
-                    (postcard::to_allocvec(&answer), vec![op])
+                    (postcard::to_vec(&answer), vec![op])
                 }
                 ClientMessage::Several { first, steps, .. } => {
                     let outcomes = one_by_one(&steps, &[], |_, fop, _, _| answer(fop).map(|reply| (reply, Bytes::new())));
                     let answer: SeveralAnswer = Ok(outcomes.into_iter().map(|o| (o.map(|(reply, _)| reply), 0)).collect());
-                    (postcard::to_allocvec(&answer), (first..).take(steps.len()).collect())
+                    (postcard::to_vec(&answer), (first..).take(steps.len()).collect())
                 }
                 _ => {
                     let answer: ServerMessage = Ok(Reply::Session { version: VERSION, features: self.features });
-                    return Ok((postcard::to_allocvec(&answer).expect("plain data").into(), Bytes::new()));
+                    return Ok((postcard::to_vec(&answer).expect("plain data").into(), Bytes::new()));
                 }
             };
             self.requests.lock().unwrap().push(numbers);

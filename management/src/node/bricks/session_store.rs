@@ -74,7 +74,7 @@ impl SessionStore for BrickSessionStore {
     fn buckets(&self) -> Vec<RangeInclusive<u16>> {
         match self.env.view().volumes.get(&self.brick.volume) {
             Some(volume) => volume.buckets.ranges.iter().filter(|r| r.group == self.brick.group).map(|r| r.first..=r.last).collect(),
-            None => vec![0..=u16::MAX],
+            None => vec![0..=u16::MAX; 1],
         }
     }
 

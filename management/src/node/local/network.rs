@@ -47,7 +47,7 @@ impl Network for Tcp {
     }
 
     fn link(&self, address: &str, node: NodeId, hello: BrickHello, on_event: Box<dyn Fn(LinkEvent)>) -> Box<dyn PeerLink> {
-        let hello = postcard::to_allocvec(&hello).expect("plain data").into();
+        let hello = postcard::to_vec(&hello).expect("plain data").into();
         let tls = self.0.as_ref().and_then(|pool| pool.towards(node.0));
         Box::new(Link::start_with(address.to_owned(), tls, Preface::Brick, hello, Arc::default(), on_event))
     }

@@ -54,7 +54,7 @@ pub enum TokenSpec {
     /// `jwt,...`.
     Jwt {
         /// The signature's algorithm.
-        method: Algorithm,
+        method: jsonwebtoken11::Algorithm,
         /// `pub-key`: a file's name.
         public: Option<String>,
         /// `priv-key`: a file's name; for HS methods it holds the secret.
@@ -64,7 +64,8 @@ pub enum TokenSpec {
     },
 }
 
-fn algorithm(method: &str) -> Result<Algorithm, TokenSpecError> {
+fn algorithm(method: &str) -> Result<jsonwebtoken11::Algorithm, TokenSpecError> {
+    use jsonwebtoken11::Algorithm;
     Ok(match method {
         "HS256" => Algorithm::HS256,
         "HS384" => Algorithm::HS384,
@@ -158,7 +159,7 @@ fn unfit(which: &'static str) -> impl Fn(Error) -> TokenSpecError {
 
 fn private_key(method: Algorithm, bytes: &[u8]) -> Result<EncodingKey, TokenSpecError> {
     match method.family() {
-        AlgorithmFamily::Hmac => Ok(EncodingKey::from_secret(bytes)),
+        AlgorithmFamily::Hmac => EncodingKey::from_secret(bytes).map_err(unfit("private")),
         AlgorithmFamily::Rsa => EncodingKey::from_rsa_pem(bytes).map_err(unfit("private")),
         AlgorithmFamily::Ec => EncodingKey::from_ec_pem(bytes)
             .map_err(|e| TokenSpecError::Key("private", format!("{e} (it must be PKCS #8: openssl pkcs8 -topk8 -nocrypt -in KEY)"))),
@@ -168,7 +169,7 @@ fn private_key(method: Algorithm, bytes: &[u8]) -> Result<EncodingKey, TokenSpec
 
 fn public_key(method: Algorithm, bytes: &[u8]) -> Result<DecodingKey, TokenSpecError> {
     match method.family() {
-        AlgorithmFamily::Hmac => Ok(DecodingKey::from_secret(bytes)),
+        AlgorithmFamily::Hmac => DecodingKey::from_secret(bytes),
         AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(bytes),
         AlgorithmFamily::Ec => DecodingKey::from_ec_pem(bytes),
         AlgorithmFamily::Ed => DecodingKey::from_ed_pem(bytes),
@@ -180,7 +181,7 @@ fn public_key(method: Algorithm, bytes: &[u8]) -> Result<DecodingKey, TokenSpecE
 fn public_of(method: Algorithm, private: &EncodingKey) -> Result<DecodingKey, Error> {
     let der = private.as_bytes();
     Ok(match method.family() {
-        AlgorithmFamily::Hmac => DecodingKey::from_secret(der),
+        AlgorithmFamily::Hmac => DecodingKey::from_secret(der)?,
         AlgorithmFamily::Rsa => DecodingKey::from_rsa_der(rsa_pair(der)?.public_key().as_ref()),
         AlgorithmFamily::Ec => DecodingKey::from_ec_der(ec_pair(method, der)?.public_key().as_ref()),
         AlgorithmFamily::Ed => DecodingKey::from_ed_der(ed_pair(der)?.public_key().as_ref()),
@@ -193,7 +194,15 @@ impl JwtKeys {
     ///
     /// # Errors
     /// Keys that do not fit the method, or each other.
-    pub fn new(method: Algorithm, public: Option<&[u8]>, private: Option<&[u8]>, ttl: Duration) -> Result<Self, TokenSpecError> {
+    pub fn new(
+        method: jsonwebtoken11::Algorithm,
+        public: Option<&[u8]>,
+        private: Option<&[u8]>,
+        ttl: Duration,
+    ) -> Result<Self, TokenSpecError> {
+        // The released API names the algorithms of jsonwebtoken 11.
+        let value = format!("{method:?}");
+        let method: Algorithm = value.parse().map_err(|_| TokenSpecError::Value { option: "sign-method", value, why: "is unknown" })?;
         // There is one provider in a process; whichever of this program's installed it is this one.
         let _ = PROVIDER.install_default();
         if is_hmac(method) && private.is_none_or(<[u8]>::is_empty) {
@@ -202,7 +211,7 @@ impl JwtKeys {
         let signing = private.map(|bytes| private_key(method, bytes)).transpose()?;
         let checking = match (&signing, public) {
             (None, None) => return Err(TokenSpecError::Missing("pub-key or priv-key")),
-            (Some(private), _) if is_hmac(method) => DecodingKey::from_secret(private.as_bytes()),
+            (Some(private), _) if is_hmac(method) => DecodingKey::from_secret(private.as_bytes()).map_err(unfit("private"))?,
             (_, Some(bytes)) => public_key(method, bytes)?,
             (Some(private), None) => public_of(method, private).map_err(unfit("private"))?,
         };

@@ -1,7 +1,7 @@
 //! Tokens and their keys.
 
 use super::*;
-use jsonwebtoken::Algorithm;
+use jsonwebtoken11::Algorithm;
 
 fn minutes(n: u64) -> Duration {
     Duration::from_secs(n * 60)

@@ -66,7 +66,7 @@ fn key_of(auth: &AuthState) -> Option<hmac::Key> {
 
 impl Simple {
     fn sign(&self, auth: &AuthState) -> Option<String> {
-        let body = postcard::to_allocvec(self).ok()?;
+        let body = postcard::to_vec(self).ok()?;
         Some(format!("{}.{}", hex::encode(&body), hex::encode(hmac::sign(&key_of(auth)?, &body).as_ref())))
     }
 
@@ -175,8 +175,7 @@ mod tests {
     #[test]
     fn a_store_without_a_key_accepts_no_token() {
         let auth = AuthState::default();
-        let body =
-            postcard::to_allocvec(&Simple { user: "root".into(), since: 1, enabled_at: 0, issued_s: now_s(), nonce: 1 }).expect("plain");
+        let body = postcard::to_vec(&Simple { user: "root".into(), since: 1, enabled_at: 0, issued_s: now_s(), nonce: 1 }).expect("plain");
         let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, auth.token_key()), &body);
         assert!(Simple::open(&auth, &format!("{}.{}", hex::encode(&body), hex::encode(signature.as_ref()))).is_none());
     }

@@ -31,7 +31,7 @@ impl Announcement {
     pub fn to_frame(&self) -> Frame {
         let carrier = PeerMessage::SnapshotAck { transfer: u64::MAX, ack: SnapshotProgress::Received(0) };
         let head = carrier.encode_behind(0).expect("plain data");
-        Frame { id: 0, head: head.into(), payload: postcard::to_allocvec(self).expect("plain data").into() }
+        Frame { id: 0, head: head.into(), payload: postcard::to_vec(self).expect("plain data").into() }
     }
 
     pub fn from_frame(frame: &Frame) -> Option<Self> {

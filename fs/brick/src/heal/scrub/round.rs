@@ -121,7 +121,7 @@ impl Round {
         let record = if is_summing { self.held_back.replace(self.record) } else { Some(self.record) };
         if let Some(record) = record {
             self.held_back.take_if(|_| record.walker.is_done());
-            store.heal_set_cursor(Pass::Patrol, &postcard::to_allocvec(&record).expect("plain data"));
+            store.heal_set_cursor(Pass::Patrol, &postcard::to_vec(&record).expect("plain data"));
         }
     }
 }

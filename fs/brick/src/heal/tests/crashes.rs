@@ -54,7 +54,7 @@ impl Case {
                 fs::write(store.path().join("it").join(name), name).expect("write");
             }
         }
-        let new = Some(("new", Gfid([4; 16]))).filter(|_| self.loss == Lost::NewFileToo);
+        let new = (self.loss == Lost::NewFileToo).then_some(("new", Gfid([4; 16])));
         if let Some((name, gfid)) = new {
             apply(&mut stores[0], 5, &Fop::Create { parent: self.dir, name: name.into(), gfid, mode, uid, gid, open: false });
         }

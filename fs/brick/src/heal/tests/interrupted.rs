@@ -36,7 +36,7 @@ pub(super) fn run(work: &mut impl Work, [local, remote]: [&mut DirStore; 2], mut
             }
             let store = if side == Side::Local { &mut *local } else { &mut *remote };
             let result = SealStore::execute(store, &seals::decode(&message).expect("a call"));
-            wire.put_answer(id, postcard::to_allocvec(&result).expect("plain data").into());
+            wire.put_answer(id, postcard::to_vec(&result).expect("plain data").into());
         }
         while let Some((id, call)) = work.poll_call() {
             work.on_return(id, execute(remote, &call));

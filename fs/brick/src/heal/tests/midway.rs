@@ -43,7 +43,7 @@ fn run(mut healer: Healer, [source, target]: [&mut DirStore; 2], at: usize, dama
             (side == Side::Local).then(&mut count);
             let store = if side == Side::Local { &mut *source } else { &mut *target };
             let result = SealStore::execute(store, &seals::decode(&message).expect("a call"));
-            wire.put_answer(id, postcard::to_allocvec(&result).expect("plain data").into());
+            wire.put_answer(id, postcard::to_vec(&result).expect("plain data").into());
         }
         while let Some((id, call)) = healer.poll_call() {
             healer.on_return(id, execute(target, &call));

@@ -49,7 +49,7 @@ fn drive(
             }
             left -= 1;
             // Every call must survive its encoding.
-            let coded = postcard::to_allocvec(&call).unwrap();
+            let coded = postcard::to_vec(&call).unwrap();
             let call: HealCall = postcard::from_bytes(&coded).unwrap();
             healer.on_return(id, execute(remote, &call));
         }

@@ -4,7 +4,7 @@ use super::*;
 use crate::store::{BrickMeta, BrickStore, DataDone, DataOp, DirStore, OpCtx, SimStore};
 use brickraft_vocabulary::fop::{Attr, Fop, Reply, SetAttr, TimeSpec};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 const ROOT_ONLY: &str = "trusted.* attributes need root";
@@ -290,7 +290,7 @@ fn a_power_cut_in_a_heal_costs_only_time() {
         changes.apply(&mut source, 60);
         for cut in (0..120).step_by(7) {
             heal(&mut source, &mut target, buckets(), cut + seed as usize % 7);
-            target.power_cut(&mut changes.rng);
+            target.cut_power(&mut changes.rng);
         }
         let p = heal(&mut source, &mut target, buckets(), usize::MAX).expect("not cut off");
         assert_same(&mut source, &mut target, seed);

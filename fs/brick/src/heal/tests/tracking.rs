@@ -5,7 +5,7 @@ use super::*;
 use crate::heal::scrub::{Next, Pace, Patrol};
 use crate::store::{BrickMeta, BrickStore, DataDone, DataOp, DirStore, OpCtx, SimStore, extents};
 use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, SetAttr, TimeSpec};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::time::Duration;
 
 /// In bucket 1.

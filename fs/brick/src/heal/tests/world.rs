@@ -5,7 +5,7 @@ use crate::heal::{HealStore, Place};
 use brickraft_vocabulary::fop::{FileKind, Gfid, TimeSpec};
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// What one random change touched: directories whose names, and objects of which anything changed.
 #[derive(Default, Debug)]

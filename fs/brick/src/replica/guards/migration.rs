@@ -16,7 +16,7 @@ use brickraft_vocabulary::fop::{Attr, Bucket, Errno, Fop, FopResult, Gfid, Reply
 use brickraft_vocabulary::gate::{GATE, Gate, MOVER_TIME, Passage, Span};
 use brickraft_vocabulary::pointer::bucket_of_name;
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 /// A rebalance yields for so long after a mount's request.

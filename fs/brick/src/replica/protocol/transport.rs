@@ -105,7 +105,7 @@ impl Transport {
         }
         for brick in cx.others().into_iter().filter(|brick| owing.contains(brick) || self.announced < complete) {
             let ping = owing.contains(&brick);
-            let payload = if ping { postcard::to_allocvec(&cx.now.0).unwrap_or_default() } else { Vec::new() };
+            let payload = if ping { postcard::to_vec(&cx.now.0).unwrap_or_default() } else { Vec::new() };
             cx.send_with(brick, PeerMsg::Complete { epoch: cx.group.epoch, complete, ping }, payload.into());
         }
         (self.pinged, self.announced) = (cx.now, complete);
@@ -144,7 +144,7 @@ impl Transport {
 pub fn answer_ping(cx: &mut Cx, first_missing: u64, payload: &[u8]) {
     let ping_sent_us = postcard::from_bytes(payload).unwrap_or(0);
     let receipt = Receipt { ping_sent_us, first_unapplied: cx.tasks.first_unapplied().unwrap_or(first_missing), first_missing };
-    cx.send_with(cx.group.primary, PeerMsg::Pong { epoch: cx.group.epoch }, postcard::to_allocvec(&receipt).unwrap_or_default().into());
+    cx.send_with(cx.group.primary, PeerMsg::Pong { epoch: cx.group.epoch }, postcard::to_vec(&receipt).unwrap_or_default().into());
 }
 
 pub fn send_along(cx: &mut Cx, chain: &[BrickId], seq: u64, op: &PeerMsg, payload: &Bytes) {

@@ -73,7 +73,7 @@ impl ResumePoint {
 
 /// A journal as it is stored and sent. See FORMAT.md, "Changes".
 pub fn encode(point: Option<ResumePoint>, changes: &ChangeSet) -> Vec<u8> {
-    let head = point.map(|point| postcard::to_allocvec(&(MAGIC, point)).expect("plain data"));
+    let head = point.map(|point| postcard::to_vec(&(MAGIC, point)).expect("plain data"));
     [head.unwrap_or_default(), changes.encode()].concat()
 }
 

@@ -78,7 +78,7 @@ impl Calls {
         let is_newest = |id: &u64| self.calls.last_key_value().is_none_or(|(last, _)| last < id);
         let id = self.probe.map(|probe| probe.id).filter(|id| pending.is_some() || is_newest(id)).unwrap_or_else(new_id);
         self.probe = Some(Probe { id, sent: Some(now) });
-        Some((id, postcard::to_allocvec(&HealCall::Stat { gfids: Vec::new() }).expect("plain data").into()))
+        Some((id, postcard::to_vec(&HealCall::Stat { gfids: Vec::new() }).expect("plain data").into()))
     }
 }
 

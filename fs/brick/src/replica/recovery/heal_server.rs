@@ -86,7 +86,7 @@ impl HealServer {
             }
             Err(_) => Err(Errno::EINVAL),
         };
-        let answer = answer_seal_call(cx, payload).unwrap_or_else(|| postcard::to_allocvec(&result).unwrap_or_default().into());
+        let answer = answer_seal_call(cx, payload).unwrap_or_else(|| postcard::to_vec(&result).unwrap_or_default().into());
         if let Some(answers) = self.of((tag.epoch, tag.heal)) {
             answers.insert(tag.id, answer.clone());
             *answers = answers.split_off(&newest.max(tag.id).saturating_sub(ANSWERS_MAX));

@@ -20,7 +20,7 @@ pub fn answer_seal_call(cx: &mut Cx, message: &[u8]) -> Option<Bytes> {
         cx.journal.log_noted(&mut cx.store);
     }
     let result = cx.store.seals().map_or(Err(Errno::EOPNOTSUPP), |seals| seals.execute(&call));
-    Some(postcard::to_allocvec(&result).expect("plain data").into())
+    Some(postcard::to_vec(&result).expect("plain data").into())
 }
 
 /// Numbers and paces the sessions of one primary.
@@ -149,7 +149,7 @@ impl<W: Work + ?Sized> HealSession<W> {
             if self.attempt != 0 {
                 heals.note_creations(&call);
             }
-            self.send(cx, heals, id, postcard::to_allocvec(&call).unwrap_or_default().into());
+            self.send(cx, heals, id, postcard::to_vec(&call).unwrap_or_default().into());
         }
         if has_more && step == Step::Waiting {
             step = Step::More;

@@ -46,7 +46,7 @@ impl History {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_allocvec(self).expect("plain data").into()
+        postcard::to_vec(self).expect("plain data").into()
     }
 
     /// The last change that the brick applied.

@@ -68,7 +68,7 @@ impl Ranges {
     /// The payload of `PeerMsg::Recent`. Earlier releases ignore the change set at its end.
     pub fn encode(&self) -> Bytes {
         let changes = Some(self.changes.encode()).filter(|changes| changes.len() <= PAYLOAD_BYTES_MAX);
-        [postcard::to_allocvec(&self.objects).unwrap_or_default(), changes.unwrap_or_default()].concat().into()
+        [postcard::to_vec(&self.objects).unwrap_or_default(), changes.unwrap_or_default()].concat().into()
     }
 
     /// Adds another brick's list. Without a change set its directories are compared whole, and without any payload its files too.
@@ -117,6 +117,6 @@ mod tests {
         };
         assert_eq!(merged(&theirs.encode()), (false, 1));
         let earlier: BTreeMap<Gfid, Vec<Range>> = postcard::from_bytes(&theirs.encode()).unwrap();
-        assert_eq!(merged(&postcard::to_allocvec(&earlier).unwrap()), (true, 0));
+        assert_eq!(merged(&postcard::to_vec(&earlier).unwrap()), (true, 0));
     }
 }

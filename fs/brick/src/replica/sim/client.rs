@@ -6,7 +6,7 @@ use crate::replica::{BrickId, ClientRequest, GroupConfig, ReplicaError};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply};
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 
 pub const REGISTERS: usize = 3;

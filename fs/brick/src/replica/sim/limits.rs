@@ -7,7 +7,7 @@ use super::world::{World, ms};
 use crate::replica::{BrickId, ReplicaError};
 use crate::store::{Limits, SimStore};
 use brickraft_vocabulary::fop::{Bucket, Errno, FALLOC_ZERO_RANGE, Fop, Gfid, Reply, SetAttr, TimeSpec};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::time::Duration;
 
 const SMALL: Limits = Limits {

@@ -6,7 +6,7 @@ use super::world::{Answer, World, ms};
 use crate::replica::{BrickId, ReplicaError};
 use brickraft_vocabulary::fop::{Errno, Fop, LockHow, Reply};
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 const STALE: Answer = Err(ReplicaError::Errno(Errno::ESTALE));

@@ -6,7 +6,7 @@ use crate::heal::{ExactAttr, HealStore};
 use crate::replica::{BrickId, ReplicaError};
 use crate::store::{BrickStore, SimStore};
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, SetAttr, XATTR_FENCE};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 pub(super) fn gfid(n: u8) -> Gfid {

@@ -8,7 +8,7 @@ use super::world::{World, ms};
 use crate::heal::tests::repeats;
 use crate::replica::{BrickId, ConfigProposal};
 use crate::store::{BrickMeta, SimStore};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 const BRICKS: u64 = 3;

@@ -10,7 +10,7 @@ use crate::replica::{BrickId, ConfigProposal, GroupConfig, ReplicaEvent};
 use crate::store::{BrickStore, BucketSet, SimStore};
 use brickraft_vocabulary::fop::{Bucket, FileKind, Fop, Gfid, RENAME_EXCHANGE, SetAttr};
 use brickraft_vocabulary::level::FormatLevel;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 pub(super) fn disk(w: &mut World, brick: BrickId) -> &mut SimStore {

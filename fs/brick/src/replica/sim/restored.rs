@@ -7,7 +7,7 @@ use super::world::{World, ms};
 use crate::replica::{BrickId, Conflict, GroupConfig, ReplicaCore};
 use crate::store::{BrickStore, SimStore};
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::time::Duration;
 
 fn core(w: &mut World, brick: BrickId) -> &mut ReplicaCore<SimStore> {
@@ -42,7 +42,7 @@ fn with_old_copy(seed: u64) -> (World, BrickId) {
     let old = w.rng.random_range(1..=2);
     make(&mut w, "early");
     let mut backup = core(&mut w, old).store().clone();
-    backup.process_killed(&mut w.rng);
+    backup.kill_process(&mut w.rng);
     make(&mut w, "late");
     stop_both(&mut w);
     w.nodes.get_mut(&old).expect("a brick").disk = Some(backup);

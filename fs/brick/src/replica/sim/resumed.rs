@@ -10,7 +10,7 @@ use crate::heal::HealStore;
 use crate::replica::{AdminRequest, BrickId, ReplicaEvent};
 use crate::store::{BrickMeta, BrickStore, SimStore};
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
-use rand::Rng;
+use rand::RngExt;
 
 const FILES: u16 = 160;
 
@@ -177,7 +177,7 @@ fn copies_end_equal_after_full_heals_that_are_interrupted_under_load() {
             w.run_for(ms(50));
             if step == 50 && seed % 3 == 0 {
                 backup = disk(&mut w, new).clone();
-                backup.power_cut(&mut w.rng);
+                backup.cut_power(&mut w.rng);
             }
         }
         w.run_for(timing().checkpoint * 3);

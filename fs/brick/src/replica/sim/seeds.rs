@@ -5,7 +5,7 @@ use super::client::{Client, Kind, LOG, REGISTERS};
 use super::world::{World, ms};
 use crate::heal::tests::repeats;
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 

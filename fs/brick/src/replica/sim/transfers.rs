@@ -6,7 +6,7 @@ use super::recipes::{act, content, world, write};
 use super::seeds::{begin, each_seed, end};
 use super::world::{World, ms};
 use crate::replica::{ConfigProposal, GroupConfig, ReplicaEvent};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(10);

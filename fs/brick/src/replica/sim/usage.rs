@@ -19,7 +19,7 @@ use brickraft_vocabulary::snapshot::layout::{self, MARKERS};
 use brickraft_vocabulary::snapshot::{Cut, Marker, record};
 use brickraft_vocabulary::stripe::SizeOp;
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 pub(super) fn core(w: &mut World, brick: BrickId) -> &mut ReplicaCore<SimStore> {
@@ -193,7 +193,7 @@ fn add_version(w: &mut World, gfid: Gfid) {
     let data = layout::new_gfid(versions);
     for fop in [
         mkdir(Gfid::FAR, layout::MARKERS_NAME, MARKERS),
-        link(MARKERS, record::encode(&layout::cut_name(cut), &postcard::to_allocvec(&Marker::default()).unwrap()).remove(0)),
+        link(MARKERS, record::encode(&layout::cut_name(cut), &postcard::to_vec(&Marker::default()).unwrap()).remove(0)),
         mkdir(Gfid::FAR, str::from_utf8(&layout::past_name(bucket)).unwrap(), past),
         mkdir(past, layout::RETIRED_NAME, layout::retired_dir(bucket)),
         mkdir(past, "1", versions),

@@ -14,7 +14,7 @@ use brickraft_engine::types::{NodeId, Time};
 use brickraft_vocabulary::fop::{Attr, DirEntry, FileKind, Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::level::FormatLevel;
 use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -190,7 +190,7 @@ impl World {
     pub fn crash(&mut self, brick: BrickId) {
         let Some(core) = self.nodes.get_mut(&brick).unwrap().core.take() else { return };
         let mut disk = core.into_store();
-        disk.process_killed(&mut self.rng);
+        disk.kill_process(&mut self.rng);
         self.nodes.get_mut(&brick).unwrap().disk = Some(disk);
         self.note(format!("crash {brick}"));
         for other in self.nodes.keys().copied().collect::<Vec<_>>() {
@@ -207,7 +207,7 @@ impl World {
             Some(core) => core.into_store(),
             None => return,
         };
-        disk.power_cut(&mut self.rng);
+        disk.cut_power(&mut self.rng);
         node.disk = Some(disk);
         self.cuts.push(self.now);
         self.note(format!("power cut {brick}"));

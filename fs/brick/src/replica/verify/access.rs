@@ -75,7 +75,7 @@ pub fn query(cx: &mut Cx, fop: &Fop) -> FopResult {
         _ => return query_with_sizes(cx, fop),
     };
     let answer = HealExecutor { checksums: &mut cx.checksums, store: &mut cx.store }.execute(&call)?;
-    Ok(Reply::Data(postcard::to_allocvec(&answer).expect("plain data").into()))
+    Ok(Reply::Data(postcard::to_vec(&answer).expect("plain data").into()))
 }
 
 /// Asks the store. A file that has lost its end is shown with its recorded size, so that a reader meets the damage, and has it repaired.

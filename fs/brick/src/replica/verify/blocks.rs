@@ -52,7 +52,7 @@ pub struct BlockRepairs {
 pub fn report_suspects(cx: &mut Cx) {
     let due = cx.checksums.take_due(&mut cx.store, cx.now, JOBS_MAX / 4);
     if !due.is_empty() {
-        let result = Ok(Reply::Data(postcard::to_allocvec(&due).expect("plain data").into()));
+        let result = Ok(Reply::Data(postcard::to_vec(&due).expect("plain data").into()));
         cx.send(cx.group.primary, PeerMsg::QueryReply { epoch: cx.group.epoch, id: SUSPECTS_ID, result });
     }
 }

@@ -126,7 +126,7 @@ impl FirstUse {
     }
 
     pub fn encode(&self) -> Bytes {
-        postcard::to_allocvec(self).expect("plain data").into()
+        postcard::to_vec(self).expect("plain data").into()
     }
 
     pub fn decode(payload: &[u8]) -> Option<Self> {

@@ -72,7 +72,7 @@ impl Integrity {
     pub fn save_error_count(&mut self, cx: &mut Cx) {
         let total = self.total_errors(cx.checksums.suspects.errors());
         if std::mem::replace(&mut self.saved_errors, total) != total {
-            cx.store.heal_set_cursor(Pass::ErrorCount, &postcard::to_allocvec(&total).expect("plain data"));
+            cx.store.heal_set_cursor(Pass::ErrorCount, &postcard::to_vec(&total).expect("plain data"));
         }
     }
 

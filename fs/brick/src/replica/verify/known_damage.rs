@@ -35,7 +35,7 @@ impl KnownDamage {
         let pending = stored.iter().copied().filter(|_| !is_judged);
         let current: BTreeSet<_> = pending.chain(repairs.undecided.gfids()).chain(lost).take(STORED_MAX).collect();
         if current != *stored {
-            cx.store.heal_set_cursor(Pass::Damage, &postcard::to_allocvec(&current).expect("plain data"));
+            cx.store.heal_set_cursor(Pass::Damage, &postcard::to_vec(&current).expect("plain data"));
             *stored = current;
         }
     }

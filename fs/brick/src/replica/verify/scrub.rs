@@ -253,7 +253,7 @@ fn scanner(cx: &mut Cx, plan: &HealPlan, leg: Option<Leg>) -> Scrubber {
 }
 
 fn begin_leg(cx: &mut Cx, start: Walker) -> Leg {
-    let (mut leg, record) = (Leg::new(start, cx.now), postcard::to_allocvec(&start).expect("plain data"));
+    let (mut leg, record) = (Leg::new(start, cx.now), postcard::to_vec(&start).expect("plain data"));
     cx.store.heal_set_cursor(Pass::Scrub, &record);
     leg.record = (cx.format_level >= FormatLevel::V4).then(|| record.into());
     leg

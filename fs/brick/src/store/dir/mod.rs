@@ -261,7 +261,7 @@ impl BrickStore for DirStore {
     }
 
     fn set_member_limits(&mut self, limits: &BTreeMap<u64, Limits>) -> Result<(), Errno> {
-        let bytes = postcard::to_allocvec(limits).map_err(|_| Errno::EINVAL)?;
+        let bytes = postcard::to_vec(limits).map_err(|_| Errno::EINVAL)?;
         sys::At::Fd(self.index.private()).set_xattr(XATTR_LIMITS, &bytes, 0)
     }
 

@@ -9,7 +9,7 @@ use crate::store::{DataDone, PRIVATE_DIR, SimStore};
 use brickraft_vocabulary::fop::{Attr, FileKind, RENAME_EXCHANGE, RENAME_KEEP_PARENT, RENAME_OVER_POINTER, SetAttr, TimeSpec};
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;

@@ -25,7 +25,7 @@ use brickraft_vocabulary::project::XATTR_LABEL;
 use bytes::Bytes;
 use node::Node;
 use power::Journal;
-use rand::Rng;
+use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use super::sums::Companion;
 use super::tree::Tree;
 use crate::store::DataOp;
 use brickraft_vocabulary::fop::{Errno, Gfid};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -186,7 +186,8 @@ fn mix(old: &Content, new: &Content, rng: &mut SmallRng) -> Content {
 
 impl SimStore {
     /// The machine loses power and the brick is opened again: what was not durable may be lost or torn.
-    pub fn power_cut(&mut self, rng: &mut SmallRng) {
+    #[doc(hidden)]
+    pub fn cut_power(&mut self, rng: &mut SmallRng) {
         self.tree.nodes = self.journal.cut(rng);
         self.change_log.clear();
         if self.history.0 != self.history.1 && rng.random_bool(0.7) {
@@ -197,7 +198,8 @@ impl SimStore {
 
     /// The brick's process is killed and the brick is opened again: nothing that was applied is lost; writes under way
     /// may or may not have happened. After a failed sync, data that was not synced may be lost: it was only in the page cache.
-    pub fn process_killed(&mut self, rng: &mut SmallRng) {
+    #[doc(hidden)]
+    pub fn kill_process(&mut self, rng: &mut SmallRng) {
         for p in std::mem::take(&mut self.pending) {
             if matches!(p.op, DataOp::Write { .. }) && rng.random_bool(0.5) {
                 self.finish(p);

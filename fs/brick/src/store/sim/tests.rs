@@ -11,7 +11,7 @@ impl Subject for InMemory {
         &mut self.0
     }
     fn reopen(&mut self) {
-        self.0.process_killed(&mut SmallRng::seed_from_u64(0));
+        self.0.kill_process(&mut SmallRng::seed_from_u64(0));
     }
 }
 
@@ -48,7 +48,7 @@ fn a_power_cut_keeps_what_was_synced_and_a_prefix_of_the_rest() {
                 conformance::data(&mut s, DataOp::Fsync { gfid: Gfid([2; 16]), data_only: false });
             }
         }
-        s.power_cut(&mut SmallRng::seed_from_u64(seed));
+        s.cut_power(&mut SmallRng::seed_from_u64(seed));
         let file = |s: &SimStore, n: u8| s.tree.get(Gfid([n + 1; 16])).map(|f| f.content.read(0, 9_000)).ok();
         assert_eq!(file(&s, 1).unwrap(), vec![2; 9_000], "synced");
         assert!(file(&s, 0).is_some(), "an fsync makes the names before it durable");

@@ -3,7 +3,7 @@
 use super::*;
 use crate::Caller;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 const SIZE_MAX: usize = 150;

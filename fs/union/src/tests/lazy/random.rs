@@ -4,7 +4,7 @@ use super::*;
 use crate::branch::volume;
 use crate::{Caller, ROOT_INO};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];

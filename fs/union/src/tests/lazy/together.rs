@@ -2,7 +2,7 @@
 
 use super::*;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::mpsc;
 use std::time::Duration;
 

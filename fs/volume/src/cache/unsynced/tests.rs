@@ -15,7 +15,7 @@ use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Weak;
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -5,7 +5,7 @@ use crate::config::record::{BucketRange, BucketTable};
 use crate::support::soak::scaled;
 use brickraft_vocabulary::fop::Bucket;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const SEEDS: u64 = 8;
 

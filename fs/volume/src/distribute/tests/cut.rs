@@ -10,7 +10,7 @@ use crate::support::soak::scaled;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
 fn remove_all(volume: &dyn Volume, context: &str) {

@@ -216,7 +216,7 @@ impl Servers {
     /// A group's disk loses what was not synced.
     pub fn power_cut(&self, group: usize, rng: &mut rand::rngs::SmallRng) {
         let group = &mut *self.groups[group].lock().unwrap();
-        group.store.power_cut(rng);
+        group.store.cut_power(rng);
         group.intents = IntentTable::load(Duration::ZERO, |fop| group.store.query(fop)).expect("intents");
         group.change_log = None;
     }
@@ -352,7 +352,7 @@ impl Client {
 
     fn send(&self) -> Result<(), Errno> {
         self.life.asked.lock().unwrap().push(self.number);
-        let sent = self.life.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        let sent = self.life.left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         sent.map(drop).map_err(|_| Errno::ENOTCONN)
     }
 

@@ -8,7 +8,7 @@ use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::parse_far_name;
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
 /// Every object that stands in `FAR` has its name, and every name its object.

@@ -3,7 +3,7 @@
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, RENAME_NOREPLACE, Reply, SetAttr, XATTR_SPREAD};
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use std::collections::BTreeMap;
 

@@ -52,7 +52,7 @@ impl std::fmt::Debug for Channel {
 }
 
 fn send(sender: &mut dyn Connection, request: &DirectRead) -> io::Result<()> {
-    sender.send(&postcard::to_allocvec(request).expect("plain data"), &[], &mut |_| false)
+    sender.send(&postcard::to_vec(request).expect("plain data"), &[], &mut |_| false)
 }
 
 fn is_intact(request: &DirectRead, data: &[u8], sums: &[u8]) -> bool {

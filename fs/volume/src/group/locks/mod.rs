@@ -75,7 +75,7 @@ impl Locks {
 
     pub(super) fn confirm(&self, hold: u64, confirmation: Confirmation) {
         let mut state = self.state();
-        state.confirmed = state.confirmed.max(Some(confirmation).filter(|_| state.hold == hold));
+        state.confirmed = state.confirmed.max((state.hold == hold).then_some(confirmation));
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -66,7 +66,7 @@ impl Node {
 }
 
 fn hash(value: &impl Serialize) -> u64 {
-    xxhash_rust::xxh3::xxh3_64(&postcard::to_allocvec(value).expect("plain data"))
+    xxhash_rust::xxh3::xxh3_64(&postcard::to_vec(value).expect("plain data"))
 }
 
 const fn alias_from(high: u64) -> Gfid {

@@ -43,7 +43,7 @@ impl Source for RemoteSource {
         let mut answers = Vec::new();
         while let Some(batch) = queries[answers.len()..].chunks(QUERIES_MAX).next() {
             let (done, result) = blocking::channel();
-            let encoded = postcard::to_extend(batch, Vec::from_iter(self.hashes.map(u8::from))).expect("plain data");
+            let encoded = brickraft_vocabulary::wire::append(batch, Vec::from_iter(self.hashes.map(u8::from)));
             self.batches.send((encoded, done)).map_err(|_| Errno::ENOTCONN)?;
             let message = result.recv().map_err(|_| Errno::ENOTCONN)?;
             let mut rest = &message[..];
@@ -119,7 +119,7 @@ pub fn answer(source: &dyn Source, offered: [Cut; 2], batch: &[u8]) -> Result<Ve
     let (count, mut message) = (queries.iter().take(QUERIES_MAX).take_while(fits).count(), Vec::new());
     for answer in source.ask(&queries[..count]).context("read the source's snapshot")? {
         if message.len() < ANSWERS_BYTES_MAX {
-            message.extend_from_slice(&postcard::to_allocvec(&answer)?);
+            message.extend_from_slice(&postcard::to_vec(&answer)?);
         }
     }
     Ok(message)
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn a_target_reads_only_the_snapshots_that_it_was_offered() {
         for (cut, is_offered) in [(Cut(1), true), (Cut(2), false), (Cut(3), true), (Cut::LIVE, false)] {
-            let batch = postcard::to_allocvec(&vec![Query::Describe(cut, Gfid::ROOT)]).expect("plain data");
+            let batch = postcard::to_vec(&vec![Query::Describe(cut, Gfid::ROOT)]).expect("plain data");
             assert_eq!(answer(&Filled, [Cut(1), Cut(3)], &batch).is_ok(), is_offered);
         }
     }

@@ -76,10 +76,10 @@ impl Guard for Accounts {
     /// The answer to a [`Fop::Project`], [`Inspect::BucketSizes`] or [`Inspect::Orphans`].
     fn answer(&mut self, cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
         if let Some((_, Inspect::BucketSizes)) = Inspect::of(&r.fop) {
-            return Some(Ok(Reply::Data(postcard::to_allocvec(&self.bucket_sizes()).expect("plain data").into())));
+            return Some(Ok(Reply::Data(postcard::to_vec(&self.bucket_sizes()).expect("plain data").into())));
         }
         if let Some((_, Inspect::Orphans)) = Inspect::of(&r.fop) {
-            return Some(self.origins.list(cx).map(|orphans| Reply::Data(postcard::to_allocvec(&orphans).expect("plain data").into())));
+            return Some(self.origins.list(cx).map(|orphans| Reply::Data(postcard::to_vec(&orphans).expect("plain data").into())));
         }
         let Fop::Project { gfid, op } = r.fop else { return None };
         Some(match op {

@@ -10,7 +10,7 @@ use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::project::{ProjectId, ProjectOp};
 use brickraft_vocabulary::quota::{CREDIT, CREDIT_TERM, GRANT_TERM, Grant, Report, Request, Status, Usage, growth};
 use brickraft_vocabulary::stripe::is_chunk;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -67,7 +67,7 @@ impl Accounts {
         let sums = self.by_bucket.iter().map(|(key, sum)| (*key, *sum)).collect();
         let record =
             Record { mark: cx.meta.synced_epoch, generation: self.generation, uncounted: uncounted.iter().collect(), sums, entries };
-        if let Err(error) = cx.store.save_usage(&postcard::to_allocvec(&record).expect("plain data")) {
+        if let Err(error) = cx.store.save_usage(&postcard::to_vec(&record).expect("plain data")) {
             tracing::debug!(brick = cx.brick, %error, "cannot write .brickraft/usage; a restart will count the brick again");
         }
     }

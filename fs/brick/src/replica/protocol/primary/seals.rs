@@ -148,7 +148,7 @@ impl Primary {
     /// Has a second brick confirm the objects in an answer, if it is their first use. Returns whether it has taken charge of the request.
     pub(super) fn compares_first(&mut self, cx: &mut Cx, r: &ClientRequest, result: &FopResult, asked: Asked) -> bool {
         // What has changed since this request's comparison must not delay it for ever.
-        let compared = Some(&mut self.confirmer.compared).filter(|_| asked != Asked::Objects);
+        let compared = (asked != Asked::Objects).then_some(&mut self.confirmer.compared);
         let is_wanted = |gfid| self.repairs.undecided.is_worth_repairing(gfid);
         let Some(copies) = FirstUse::of(cx, (&r.fop, result), compared, is_wanted) else { return false };
         let (peer, probe) = (cx.others()[0], Fop::GetAttr { gfid: copies.object });

@@ -122,7 +122,7 @@ impl Remover {
         if new_parent != parent {
             // XFS sets the mtime of a directory that an exchange has given another parent.
             let moved = [
-                (Some(source).filter(|_| exchanged.is_some() || is_dir_over_pointer), At::Path(new_dir, new_name)),
+                ((exchanged.is_some() || is_dir_over_pointer).then_some(source), At::Path(new_dir, new_name)),
                 (exchanged, At::Path(dir, name)),
             ];
             for (object, at) in moved {

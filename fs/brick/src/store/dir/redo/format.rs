@@ -45,7 +45,7 @@ impl Decoded {
                 Err(e) => break e,
             }
         };
-        self.is_damaged |= error != postcard::Error::DeserializeUnexpectedEnd;
+        self.is_damaged |= !matches!(error, postcard::DeserializerError::Decode(postcard::DecodeError::Pop(_)));
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
 
     /// Two blocks with one `Content` record.
     fn commit(generation: u64, sequence: u64) -> Vec<u8> {
-        let record = postcard::to_allocvec(&(sequence, 1_u8, Gfid::ROOT, TimeSpec::default(), vec![7_u8; 5000])).unwrap();
+        let record = postcard::to_vec(&(sequence, 1_u8, Gfid::ROOT, TimeSpec::default(), vec![7_u8; 5000])).unwrap();
         record.chunks(PAYLOAD_BYTES).flat_map(|payload| block(generation, payload)).collect()
     }
 

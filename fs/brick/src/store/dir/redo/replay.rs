@@ -136,7 +136,7 @@ fn restore_content(store: &mut DirStore, gfid: Gfid, content: &[u8], mtime: Opti
         None => (mtime.unwrap_or(sys::attr(gfid, &at.stat()?).mtime), at.get_xattr(XATTR_CAPABILITY).ok()),
     };
     store.durability.mark_for_data(gfid)?;
-    at.set_xattr(XATTR_RESTORING, &postcard::to_allocvec(&saved).expect("plain data"), 0)?;
+    at.set_xattr(XATTR_RESTORING, &postcard::to_vec(&saved).expect("plain data"), 0)?;
     file.write_all_at(content, 0)?;
     saved.1.map_or(Ok(()), |capabilities| at.set_xattr(XATTR_CAPABILITY, &capabilities, 0))?;
     at.set_times(None, Some(saved.0))?;

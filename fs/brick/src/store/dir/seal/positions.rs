@@ -26,6 +26,6 @@ pub fn advance(private: &File, seq: u64) {
     let new: Vec<_> = std::iter::once(seq).chain(earlier).take(PRIMARIES_MAX).collect();
     if new != old {
         // Without it, a lost write counts as a power cut.
-        let _ = At::Fd(private).set_xattr(XATTR, &postcard::to_allocvec(&new).expect("plain data"), 0);
+        let _ = At::Fd(private).set_xattr(XATTR, &postcard::to_vec(&new).expect("plain data"), 0);
     }
 }

@@ -4,7 +4,7 @@ use super::listing::{BUCKET, add_files};
 use super::power::Disk;
 use super::*;
 use crate::heal::ChangeSet;
-use rand::Rng;
+use rand::RngExt;
 
 /// Logs two records on a new ext4 and closes the brick. `meanwhile` gets the log's path. Returns the records of the next opening.
 fn log_after(before_close: fn(&mut DirStore), meanwhile: fn(&Disk, &Path)) -> Vec<Bytes> {

@@ -241,7 +241,7 @@ fn a_wrong_gfid_is_reported_and_replaced_from_the_index() {
             assert_eq!(ask(&mut b), (Some(right), false));
             forge_gfid(&b, &format!("d/{entry}"), forged);
             // Without a seal, it may be the index that is wrong about a gfid of no object.
-            let expected = if forged == id(9) && !has_seals { Some(forged) } else { Some(right).filter(|_| entry != "f") };
+            let expected = if forged == id(9) && !has_seals { Some(forged) } else { (entry != "f").then_some(right) };
             assert_eq!(ask(&mut b), (expected, true), "{entry} as {forged}, seals: {has_seals}, {query:?}");
         }
     }

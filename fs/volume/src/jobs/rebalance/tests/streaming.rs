@@ -15,7 +15,7 @@ use brickraft_vocabulary::steps::Outcome;
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -179,7 +179,7 @@ fn planning_visits_only_the_buckets_that_the_primary_has_not_counted() {
         Hooked(servers.client(number, &life), |client: &Client, fop: &Fop, payload: &[u8]| {
             let Fop::Inspect { query: Inspection::SIZES, .. } = fop else { return client.call_late(fop, payload, None, 0) };
             let sizes: BucketSizes = (vec![(Bucket(0), 77)], vec![(2, 3)]);
-            Ok((Reply::Data(postcard::to_allocvec(&sizes).expect("encoded").into()), Default::default()))
+            Ok((Reply::Data(postcard::to_vec(&sizes).expect("encoded").into()), Default::default()))
         })
     };
     let mut bytes = [0; 50];
