@@ -5,6 +5,7 @@ mod commands;
 mod config;
 mod debian;
 mod dev;
+mod fusermount;
 mod machine;
 mod package;
 mod running;
