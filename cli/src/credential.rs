@@ -87,7 +87,7 @@ pub(crate) fn issue(c: &Context_, name: &str, read_only: bool, directory: Option
 }
 
 fn with_new_key(sign: impl FnOnce(String) -> Result<Value, AskError>) -> Result<(String, String)> {
-    let key = KeyPair::generate().context("generate a key")?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("generate a key")?;
     let signed = sign(hex::encode(key.der_bytes()))?;
     let part = |name: &str| signed[name].as_str().context("the server's answer has no certificate");
     Ok((format!("{}{}{}", part("chain")?, key.serialize_pem(), part("trusted")?), note(&signed)))

@@ -196,7 +196,7 @@ fn own_certificate(dir: &Path, urls: &[Url], years: u32) -> Result<(Vec<u8>, Vec
     params.not_before = (now - Duration::from_secs(3600)).into();
     params.not_after = (now + Duration::from_secs(u64::from(years) * 365 * 24 * 3600)).into();
     params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth, rcgen::ExtendedKeyUsagePurpose::ClientAuth];
-    let pair = rcgen::KeyPair::generate().context("generate a key")?;
+    let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("generate a key")?;
     let made = params.self_signed(&pair).context("create a certificate")?;
     let (certificate_pem, key_pem) = (made.pem(), pair.serialize_pem());
     std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;

@@ -61,7 +61,7 @@ pub fn renew(record: &mut AuthorityRecord, sealing_key: &[u8; KEY_BYTES]) -> Res
     );
     let generation = record.generation + 1;
     let name = format!("brickraft authority {generation} {:08x}", rand::random::<u32>());
-    let key = KeyPair::generate().context("generate the authority's key")?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("generate the authority's key")?;
     let params = authority_params(&name);
     let certificate = params.self_signed(&key).context("create the authority's certificate")?.pem();
     let bridge = match record.authorities.last() {
@@ -135,7 +135,7 @@ pub fn trusted(record: &AuthorityRecord) -> String {
 /// # Errors
 /// The authority cannot be read.
 pub fn server(record: &AuthorityRecord, sealing_key: &[u8; KEY_BYTES], id: u64) -> Result<String> {
-    let key = KeyPair::generate().context("generate a key")?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("generate a key")?;
     let hosts = vec![ANY_SERVER.to_owned(), server_name(id)];
     let signed = sign(record, sealing_key, (SERVERS, &format!("{id:016x}")), hosts, SERVER_DAYS, &key)?;
     Ok(format!("{}{}{}", signed.chain, key.serialize_pem(), trusted(record)))
@@ -216,7 +216,7 @@ mod tests {
     async fn old_and_new_authority_trust_each_other_until_the_old_is_gone() {
         let mut record = AuthorityRecord::default();
         renew(&mut record, &KEY).expect("an authority");
-        let owner = KeyPair::generate().expect("a key");
+        let owner = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
         let signed = credential(&record, &KEY, "backup", &hex::encode(owner.der_bytes())).expect("signed");
         let held = format!("{}{}{}", signed.chain, owner.serialize_pem(), trusted(&record));
         let old = server(&record, &KEY, 1).expect("signed");

@@ -95,7 +95,10 @@ async fn reconnect(side: &Side, old: &Session, new: Peer) -> Result<Session> {
 
 /// A credential with which the target can send to this volume after a failover.
 async fn issue(side: &Side, name: &str) -> Result<Secret> {
-    let (key, only) = (KeyPair::generate().context("generate a key")?, access::receive_only(side.volume(&side.cx.cluster.view())?));
+    let (key, only) = (
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("generate a key")?,
+        access::receive_only(side.volume(&side.cx.cluster.view())?),
+    );
     let signed = credential_create(&side.cx, &side.keys, name, true, &hex::encode(key.der_bytes()), Some(&only)).await?;
     let part = |name: &str| signed[name].as_str().unwrap_or_default();
     Ok(Secret([part("chain"), &key.serialize_pem(), part("trusted")].concat()))
