@@ -61,6 +61,14 @@ impl<'de> Visitor<'de> for NodeVisitor {
         Ok(Node::Number(value.to_string()))
     }
 
+    fn visit_i128<E: Error>(self, value: i128) -> Result<Node, E> {
+        Ok(Node::Number(value.to_string()))
+    }
+
+    fn visit_u128<E: Error>(self, value: u128) -> Result<Node, E> {
+        Ok(Node::Number(value.to_string()))
+    }
+
     fn visit_f64<E: Error>(self, value: f64) -> Result<Node, E> {
         // A whole number is displayed without a fraction or an exponent.
         Ok(Node::Number(value.to_string()))
