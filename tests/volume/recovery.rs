@@ -287,6 +287,7 @@ fn quotas_and_schedules_come_back_from_the_bricks() {
         });
     };
     site.mounted("rep", |mnt| ["team/x/inner", "team/y"].map(|dir| fs::create_dir_all(mnt.join(dir)).expect("mkdir")));
+    site.sh(2, "brickraft snapshot save before-quotas.db");
     site.sh(2, "brickraft volume quota rep enable && brickraft volume quota rep limit-usage /team 1MB");
     site.sh(2, "brickraft volume quota rep limit-usage /team/y 1MB && brickraft volume snapshot schedule add dropped rep yearly --keep 1");
     wait_for_copies(&site, "dropped");
@@ -300,10 +301,13 @@ fn quotas_and_schedules_come_back_from_the_bricks() {
     wait_for_copies(&site, r#""name":"y""#);
     site.sh(2, "timeout 60 sh -c 'until brickraft volume snapshot list rep | grep y_GMT; do sleep 0.2; done'");
 
-    site.restore_snapshot(&members);
-    site.says("brickraft volume recover rep");
-    assert!(site.follow("An old snapshot").contains("2 quotas, 1 snapshot schedules"));
-    check(&site);
+    for snapshot in ["store.db", "before-quotas.db"] {
+        site.sh(2, &format!("cp {snapshot} next.db && mv next.db store.db"));
+        site.restore_snapshot(&members);
+        site.says("brickraft volume recover rep");
+        assert!(site.follow("An old snapshot").contains("2 quotas, 1 snapshot schedules"));
+        check(&site);
+    }
 
     site.kill(&ALL);
     for host in ALL {
@@ -312,6 +316,47 @@ fn quotas_and_schedules_come_back_from_the_bricks() {
     }
     site.follow("No store at all");
     check(&site);
+}
+
+#[test]
+fn a_restore_that_the_store_has_lost_track_of_is_reported_and_not_continued() {
+    let mut site = Site::with_volume();
+    let chattr = |site: &Site, flag: &str| (0..2).for_each(|host| drop(site.sh(host, &format!("chattr {flag} /srv/brick/first"))));
+    // It cannot end while a file that it must overwrite is immutable.
+    let begin_restore = |site: &Site| {
+        site.mounted("rep", |mnt| write_durably(&mnt.join("first"), b"other").expect("write"));
+        chattr(site, "+i");
+        site.sh(2, "brickraft volume snapshot restore old --no-wait");
+        site.sh(2, "timeout 60 sh -c 'until brickraft volume snapshot jobs | grep permitted; do sleep 0.2; done'");
+    };
+    let dismiss = |site: &Site| {
+        site.says("brickraft volume snapshot cancel rep");
+        site.sh(2, "brickraft volume snapshot cancel rep");
+        site.says("WELL");
+    };
+    site.sh(2, "brickraft volume snapshot create old rep no-timestamp");
+    let members = site.save_snapshot();
+    begin_restore(&site);
+    site.sh(2, "brickraft snapshot save store.db");
+    chattr(&site, "-i");
+    site.sh(2, "brickraft volume snapshot jobs rep --wait || true");
+    site.write("first");
+    site.write("later");
+    site.restore_snapshot(&members);
+    site.sh(2, "timeout 60 sh -c 'until brickraft volume recover rep; do sleep 1; done'");
+    dismiss(&site);
+    site.has("first later");
+
+    begin_restore(&site);
+    site.kill(&ALL);
+    chattr(&site, "-i");
+    for host in ALL {
+        site.sh(host, "rm -r /var/lib/brickraft");
+        site.start(host);
+    }
+    let plan = site.sh(2, "brickraft peer probe h1 && brickraft peer probe h2 && brickraft volume recover rep h1:/srv/brick");
+    assert!(plan.contains("the restore of rep had not ended"), "{plan}");
+    dismiss(&site);
 }
 
 #[test]

@@ -82,6 +82,10 @@ pub struct Job {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_since: Option<(u64, u64)>,
+    /// The store has lost track of it, so it may or may not have been completed. It is not continued, and it shows in `status` until
+    /// the target has another job or the operator cancels it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_in_doubt: bool,
     /// When it was requested, in seconds since 1970.
     pub started: u64,
     /// When it ended.
@@ -113,9 +117,29 @@ impl Job {
             reason: None,
             full_since: None,
             damaged: Vec::new(),
+            is_in_doubt: false,
             started,
             finished: None,
             restored: None,
+        }
+    }
+
+    /// The same job in doubt, without anything that changes while it runs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_doubt(&self) -> Self {
+        Self {
+            state: JobState::Cancelling,
+            progress: Progress::default(),
+            error: None,
+            is_error_permanent: false,
+            reason: None,
+            full_since: None,
+            finished: None,
+            // The volume may be in use by now.
+            stops_volume: false,
+            is_in_doubt: true,
+            ..self.clone()
         }
     }
 

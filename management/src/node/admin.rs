@@ -7,7 +7,7 @@ use super::commands::dispatch::Commands;
 use super::commands::replacer::Replacer;
 use super::commands::spare_check::SpareCheck;
 use super::commands::survey::host::HostSurveyor;
-use super::context::{Cluster, Context, DiskCalls, Disks, Network, ServerConfig, Worker};
+use super::context::{Cluster, Context, DiskCalls, Disks, Network, ServerConfig, Worker, outdated_jobs, session_records};
 use super::controllers::geo::{GeoSupervisor, side::Site};
 use super::controllers::history::Recorder;
 use super::controllers::keeper;
@@ -27,6 +27,7 @@ use crate::survey::Survey;
 use anyhow::Result;
 use brickraft_driver::LocalFuture;
 use brickraft_driver::task::{self, Guard};
+use brickraft_engine::kv::types::Keyspace;
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::types::NodeId;
 use brickraft_management_protocol::internal::status::ClusterStatus;
@@ -68,11 +69,20 @@ pub struct Admin {
 }
 
 impl Parts {
-    /// Deletes the records of mounts' sessions after `--force-new-cluster`, since the survivor may have lagged behind.
+    /// After `--force-new-cluster`, deletes the records of mounts' sessions and ends restores and clones: the survivor may have lagged behind.
     pub async fn discard_outdated_sessions(&self) {
-        while self.config.force_new_cluster && self.member.propose(super::context::session_records::deletion()).await.is_err() {
+        while self.config.force_new_cluster && self.discard_outdated().await.is_err() {
             task::sleep(self.config.election_timeout / 10).await;
         }
+    }
+
+    async fn discard_outdated(&self) -> Result<()> {
+        self.member.propose(session_records::deletion()).await?;
+        let (jobs, _) = self.member.range(Keyspace::System, &outdated_jobs::records(), false).await?;
+        for command in outdated_jobs::doubts(&jobs.kvs) {
+            self.member.propose(command).await?;
+        }
+        Ok(())
     }
 }
 

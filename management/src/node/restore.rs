@@ -1,12 +1,12 @@
 //! `snapshot restore`: the data directory of a new cluster's member, out of a backup.
 
-use super::context::{all_records, build, join, session_records, sorted};
+use super::context::{all_records, build, join, outdated_jobs, session_records, sorted};
 use crate::files::{free_name, make_private};
 use crate::records::ClusterView;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use brickraft_engine::io::disk::DiskIo;
 use brickraft_engine::kv::types::Keyspace;
-use brickraft_engine::kv::{BackupReader, Refound, Store};
+use brickraft_engine::kv::{ApplyEntry, BackupReader, Refound, Store};
 use brickraft_engine::member::identity::{Identity, InitialMember, cluster_id_of, member_id};
 use brickraft_engine::member::refound;
 use brickraft_engine::raft::{MemberInfo, Membership};
@@ -158,6 +158,10 @@ fn make(
     let store = Store::open(&member.join(join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
     let identity = identify(fill(&store, member)?);
     session_records::discard(&store)?;
+    for command in outdated_jobs::doubts(&store.range(Keyspace::System, &outdated_jobs::records())?.0.kvs) {
+        let (index, term) = store.applied();
+        store.apply(&[ApplyEntry { index: index.next(), term, command: Some(command), membership: None }])?;
+    }
     let (all, _) = store.range(Keyspace::System, &all_records()).map_err(|e| anyhow!("{e}"))?;
     let io = DiskIo::open(&log).with_context(|| format!("open the log's directory {}", log.display()))?;
     let options = Refound { bump_revision: plan.bump_revision, mark_compacted: plan.mark_compacted, ..Refound::default() };

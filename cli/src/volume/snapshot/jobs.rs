@@ -204,8 +204,8 @@ impl Cancel {
         let job = job.with_context(|| format!("{} has no restore or clone (brickraft volume snapshot jobs)", self.target))?;
         ensure!(job.state == JobState::Cancelled, "{job} is already complete");
         check_complete(&job)?;
-        let next =
-            job.creates_volume().then(|| format!("\nThe volume is incomplete. To delete it: brickraft volume delete {}", job.target));
+        let next = (job.creates_volume() && !present.iter().any(|job| job.is_in_doubt))
+            .then(|| format!("\nThe volume is incomplete. To delete it: brickraft volume delete {}", job.target));
         let next = next.or(job.error.as_ref().map(|why| format!("; {why}")));
         c.print.show(&job, |job| format!("snapshot cancel: success: {job} was cancelled{}", next.unwrap_or_default()));
         Ok(())

@@ -53,7 +53,7 @@ pub async fn volume_recover(
         discarded.with_context(|| format!("the records were changed, but {brick} keeps its data; run the command again"))?;
     }
     if let Some(policies) = policies {
-        policies.apply(cx, &recovery.volume.id).await.context("the quotas and schedules are not recovered yet; run the command again")?;
+        policies.apply(cx, &recovery.volume).await.context("the quotas and schedules are not recovered yet; run the command again")?;
     }
     recovery.report.applied = true;
     Ok(recovery.report)

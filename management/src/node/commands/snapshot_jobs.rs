@@ -59,7 +59,13 @@ pub async fn answer(cx: &Context, records: &ProjectRecords, request: JobRequest)
             return Ok(all);
         }
         JobRequest::SnapshotJobs { target: Some(target) } => job_of(&view, &normalize_target(&target)?).cloned(),
-        JobRequest::SnapshotCancel { target } => set_state(cx, &normalize_target(&target)?, |_, _| Ok(JobState::Cancelling)).await?,
+        JobRequest::SnapshotCancel { target } => {
+            let target = normalize_target(&target)?;
+            match job_of(&view, &target).filter(|job| job.is_in_doubt && job.is_finished()) {
+                Some(job) => Some(dismiss(cx, &view, job).await?),
+                None => set_state(cx, &target, |_, _| Ok(JobState::Cancelling)).await?,
+            }
+        }
         JobRequest::SnapshotForceRestore { volume, name } => {
             let target = normalize_target(&(volume.clone() + &find(&view, &volume, &name)?.path))?;
             let refusal = || format!("--no-undo continues a restore that is under way; restore {name} without it first");
@@ -166,6 +172,15 @@ async fn submit(cx: &Context, mut job: Job, prepare: impl Fn(&mut VolumeRecord))
         }
     }
     bail!("Volume {} keeps being changed concurrently; try again", job.target_volume())
+}
+
+/// Clears the doubt about a finished job, and leaves its target as it is.
+async fn dismiss(cx: &Context, view: &ClusterView, job: &Job) -> Result<Job> {
+    let (mut dismissed, mut transaction) = (job.clone(), Transaction::default());
+    (dismissed.is_in_doubt, dismissed.error) = (false, Some("its target was left as it is".to_owned()));
+    transaction.put_job(view, &dismissed);
+    ensure!(transaction.commit(cx).await?, "{job} was changed meanwhile; try again");
+    Ok(dismissed)
 }
 
 /// Changes the state of the target's job, unless that is finished.

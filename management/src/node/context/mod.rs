@@ -10,6 +10,7 @@ pub mod failure;
 mod jobs;
 pub mod join;
 pub mod lookup;
+pub mod outdated_jobs;
 pub mod platform;
 mod server;
 pub mod session_records;

@@ -1,19 +1,23 @@
-//! Keeps a copy of each volume's quotas, schedules and snapshot settings on the bricks of its first groups, for `volume recover`.
+//! Keeps a copy of each volume's quotas, schedules, snapshot settings and unfinished restores and clones on the bricks of its first groups,
+//! for `volume recover`.
 //!
 //! The store's leader gives each state a *generation*, records that in the store, and only then writes the copies. So a brick with a higher
 //! generation shows that the store was restored from a backup. Nothing is overwritten then, and `status` asks for a recovery.
 
 use super::projects::records::{Edits, ProjectRecords};
 use super::schedules::cron::Cron;
+use super::snapshot_jobs::has_claim;
 use crate::names::check_brick_path;
 use crate::node::context::failure::Permanent;
-use crate::node::context::{BATCH_MAX, Change, Context, DiskCalls, Disks, Expect, PEER_ANSWER, Progress, Worker, clock_s, value};
-use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus};
+use crate::node::context::{BATCH_MAX, Change, Context, DiskCalls, Disks, Expect, PEER_ANSWER, Progress, Worker, clock_s, exists, value};
+use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, volume_key};
+use crate::snapshot_job::Job;
 use crate::snapshot_policy::{PolicyCall, PolicyRequest, Schedule, SnapshotConfig, config_key};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use brickraft_engine::kv::types::RangeRequest;
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects};
+use brickraft_volume::options::QUOTA;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -37,6 +41,9 @@ struct Policies {
     projects: Vec<Project>,
     schedules: Vec<Schedule>,
     config: SnapshotConfig,
+    /// The restores and clones that may have left a tree half written, as a store that has lost them should have them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    jobs: Vec<Job>,
 }
 
 impl Policies {
@@ -48,7 +55,9 @@ impl Policies {
         schedules.sort_by(|a, b| a.name.cmp(&b.name));
         let mut projects = Vec::from_iter(all.iter().filter(|_| has_limits).map(|(_, project)| unlabelled(project)));
         projects.sort_by_key(|project| project.dir);
-        Self { projects, schedules, config: view.snapshot_configs.get(volume_id).copied().unwrap_or_default() }
+        let jobs = view.snapshot_jobs.values().filter(|job| job.target_id == volume_id);
+        let jobs = jobs.filter(|job| job.is_in_doubt || (!job.is_finished() && has_claim(view, job))).map(Job::in_doubt).collect();
+        Self { projects, schedules, config: view.snapshot_configs.get(volume_id).copied().unwrap_or_default(), jobs }
     }
 }
 
@@ -128,8 +137,23 @@ pub(in crate::node) async fn answer(disks: &DiskCalls, path: &str, volume_id: &s
     disks.query(Path::new(path), PEER_ANSWER, work).await.context("its disk does not answer")?
 }
 
-/// The policies and the holders, with their groups' epochs, when all of these had a current copy.
-type Settled = (Policies, Vec<(Holder, u64)>);
+/// The policies and the holders, with their groups' epochs, when all of these had a current copy. Last comes the revision of the
+/// volume's record, which shows that a job may have written a copy and ended between two rounds.
+type Settled = (Policies, Vec<(Holder, u64)>, u64);
+
+fn state_of(view: &ClusterView, volume: &VolumeRecord) -> Settled {
+    (Policies::of(view, &volume.id), holders(view, volume), view.revision(&volume_key(&volume.name)))
+}
+
+/// Writes the copies of a volume before a job changes its files. If that fails, the job goes on, and the next round tries again.
+pub async fn save_now(cx: &Context, name: &str) -> Result<()> {
+    let view = cx.cluster.read().await?;
+    let volume = exists(&view, name)?;
+    if let Err(e) = update(cx, &volume.id, name, &state_of(&view, volume)).await {
+        tracing::debug!("cannot copy the policies: {e:#}");
+    }
+    Ok(())
+}
 
 /// It runs at the store's leader. The map is by volume id.
 pub struct PolicyCopier(Rc<Context>, BTreeMap<String, Settled>);
@@ -149,7 +173,7 @@ impl Worker for PolicyCopier {
         let view = cx.cluster.view();
         let mut before = std::mem::take(settled);
         for volume in view.volumes.values().filter(|volume| cx.cluster.is_leader() && volume.status == VolumeStatus::Started) {
-            let state = (Policies::of(&view, &volume.id), holders(&view, volume));
+            let state = state_of(&view, volume);
             match before.remove(&volume.id) {
                 Some(known) if known == state => _ = settled.insert(volume.id.clone(), known),
                 _ => due.push((volume.id.clone(), volume.name.clone(), state)),
@@ -176,12 +200,13 @@ fn holders(view: &ClusterView, volume: &VolumeRecord) -> Vec<(Holder, u64)> {
 }
 
 /// Returns whether all holders have a current copy now.
-async fn update(cx: &Context, id: &str, name: &str, (policies, holders): &Settled) -> Result<bool> {
+async fn update(cx: &Context, id: &str, name: &str, (policies, holders, _): &Settled) -> Result<bool> {
     let holders = Vec::from_iter(holders.iter().map(|(holder, _)| holder.clone()));
     let found = generations(cx, id, &holders).await;
     let (mut version, revision) = Version::stored(cx, id).await?;
     if found.iter().any(|generation| *generation > Some(version.generation)) {
-        let error = anyhow!("the bricks of {name} have newer quotas or schedules than the store; run: brickraft volume recover {name}");
+        let error =
+            anyhow!("the bricks of {name} have newer quotas, schedules or restores than the store; run: brickraft volume recover {name}");
         return Err(Permanent(error).into());
     }
     if revision == 0 && *policies == Policies::default() {
@@ -223,12 +248,13 @@ impl NewerCopy {
     /// A line of the plan.
     pub fn describe(&self) -> String {
         let quotas = self.policies.projects.iter().filter(|project| project.limits().is_some()).count();
-        format!("from the bricks: {quotas} quotas, {} snapshot schedules, and the snapshot settings", self.policies.schedules.len())
+        let jobs = String::from_iter(self.policies.jobs.iter().map(|job| format!("; {job} had not ended")));
+        format!("from the bricks: {quotas} quotas, {} snapshot schedules, and the snapshot settings{jobs}", self.policies.schedules.len())
     }
 
     /// Replaces the store's policies. The version comes last, so that it can be repeated.
-    pub async fn apply(&self, cx: &Context, volume_id: &str) -> Result<()> {
-        let (Policies { projects, schedules, config }, view) = (&self.policies, cx.cluster.read().await?);
+    pub async fn apply(&self, cx: &Context, VolumeRecord { id: volume_id, name, .. }: &VolumeRecord) -> Result<()> {
+        let (Policies { projects, schedules, config, jobs }, view) = (&self.policies, cx.cluster.read().await?);
         let stored = Policies::of(&view, volume_id);
         let removed = stored.schedules.iter().filter(|old| schedules.iter().all(|new| new.name != old.name));
         let mut changes = Vec::from_iter(removed.map(|old| Change::Delete(old.key())));
@@ -238,6 +264,13 @@ impl NewerCopy {
             changes.push(Change::put(schedule.key(), &Schedule { last, next, ..schedule.clone() }));
         }
         changes.extend((*config != stored.config).then(|| Change::put(config_key(volume_id), config)));
+        for job in jobs {
+            // A target has one job. One that was begun in this store takes precedence.
+            let last = view.snapshot_jobs.values().find(|last| last.target == job.target);
+            if last.is_none_or(|last| last.id != job.id && last.is_finished()) {
+                changes.extend(last.map(|last| Change::Delete(last.key())).into_iter().chain([Change::put(job.key(), job)]));
+            }
+        }
         drop(view);
         while !changes.is_empty() {
             cx.cluster.commit(&[], changes.split_off(changes.len().saturating_sub(BATCH_MAX))).await?;
@@ -253,6 +286,9 @@ impl NewerCopy {
         for batch in Vec::from_iter(projects.iter().filter(|project| project.limits().is_some())).chunks(BATCH_MAX / 4) {
             let plan = |all: &Projects| Ok(batch.iter().flat_map(|project| edits(all, &copied, project)).collect());
             ProjectRecords::default().edit(cx, volume_id, plan).await?;
+        }
+        if projects.iter().any(|project| project.limits().is_some()) {
+            cx.cluster.change_volume(name, |volume| Ok(volume.options.insert(QUOTA.into(), "on".into()))).await?;
         }
         let (_, revision) = Version::stored(cx, volume_id).await?;
         ensure!(self.version.store(cx, volume_id, revision).await?, "the policies were changed meanwhile");

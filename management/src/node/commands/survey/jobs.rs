@@ -2,6 +2,7 @@
 
 use crate::geo;
 use crate::node::context::clock_s;
+use crate::node::controllers::snapshot_jobs::open_jobs;
 use crate::node::controllers::walks::check_progress;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use crate::snapshot_job::{Job, JobKind, JobState, Progress};
@@ -23,7 +24,7 @@ fn error(text: Option<&str>, is_permanent: bool) -> Option<JobError> {
 /// Rebalances, checks, restores, clones, geo-replication sessions, and the snapshot schedules that fail.
 pub fn recorded(view: &ClusterView) -> Vec<JobStatus> {
     let of_volumes = view.volumes.values().flat_map(|volume| [rebalance(volume), check(view, volume)]).flatten();
-    let copies = view.snapshot_jobs.values().filter(|job| !job.is_finished()).map(restore_or_clone);
+    let copies = open_jobs(view).map(restore_or_clone);
     let sessions = view.volumes.values().filter_map(|volume| Some(geo_replication(&volume.name, view.geo.get(&volume.id)?)));
     of_volumes.chain(copies).chain(sessions).chain(view.schedules().filter_map(|schedule| failing_schedule(view, schedule))).collect()
 }
@@ -71,7 +72,7 @@ fn failing_schedule(view: &ClusterView, schedule: &Schedule) -> Option<JobStatus
 
 fn restore_or_clone(copy: &Job) -> JobStatus {
     let name = if copy.kind == JobKind::Clone { "clone" } else { "restore" };
-    let mut status = job(name, copy.target_volume(), error(copy.error.as_deref(), copy.is_error_permanent));
+    let mut status = job(name, copy.target_volume(), error(copy.error.as_deref(), copy.is_error_permanent || copy.is_in_doubt));
     if copy.state == JobState::Cancelling && copy.error.is_none() {
         "cancelling".clone_into(&mut status.state);
     }

@@ -4,6 +4,7 @@ use super::OTHERS;
 use crate::geo;
 use crate::node::bricks::Bricks;
 use crate::node::context::{Context, clock_s};
+use crate::node::controllers::snapshot_jobs::open_jobs;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use crate::snapshot::{SnapshotRecord, SnapshotState, Snapshots};
 use crate::snapshot_job::Job;
@@ -46,7 +47,7 @@ pub async fn report(cx: &Context, only: Option<&str>, with_scopes: bool) -> Snap
     };
     SnapshotReport {
         volumes: volumes.into_iter().map(describe).collect(),
-        jobs: view.snapshot_jobs.values().filter(|job| !job.is_finished() && is_wanted(&job.volume)).cloned().map(job).collect(),
+        jobs: open_jobs(&view).filter(|job| is_wanted(&job.volume)).cloned().map(job).collect(),
         geo_replication: geo::statuses(&view, now).into_iter().filter(|status| is_wanted(&status.volume)).map(session).collect(),
     }
 }

@@ -6,6 +6,7 @@
 use super::{Transaction, conflicts, cursor_key, has_claim, held_safety, reader_name, target};
 use crate::node::context::failure::{is_out_of_space, is_permanent};
 use crate::node::context::{Change, PEER_ALIVE, PEER_ANSWER, TRIES_MAX, clock_s, unchanged};
+use crate::node::controllers::policy_copies;
 use crate::node::controllers::projects::former_quotas;
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::snapshots::{create, find, hold};
@@ -141,6 +142,8 @@ impl Attempt<'_> {
         })?;
         self.session = Some(applier.client().session());
         applier.await_claim()?;
+        let name = self.assignment.volume.clone();
+        self.assignment.call_with(async move |cx| policy_copies::save_now(&cx, &name).await)?;
         let job = &view.snapshot_jobs[&self.id];
         let snapshot = find(&view, &job.volume, &job.snapshot)?;
         let ending = match job.kind {

@@ -34,7 +34,12 @@ fn target<'a>(view: &'a ClusterView, job: &Job) -> Option<&'a VolumeRecord> {
     view.volumes.get(job.target_volume()).filter(|volume| volume.id == job.target_id)
 }
 
-fn has_claim(view: &ClusterView, job: &Job) -> bool {
+/// The jobs that run, wait, or need the operator.
+pub fn open_jobs(view: &ClusterView) -> impl Iterator<Item = &Job> {
+    view.snapshot_jobs.values().filter(|job| !job.is_finished() || (job.is_in_doubt && target(view, job).is_some()))
+}
+
+pub(super) fn has_claim(view: &ClusterView, job: &Job) -> bool {
     target(view, job).is_some_and(|volume| volume.workers.contains_key(&job.claim()))
 }
 
@@ -90,7 +95,7 @@ impl Transaction {
     fn finish(&mut self, view: &ClusterView, mut job: Job, (state, error): (JobState, Option<String>)) {
         if let Some(mut volume) = target(view, &job).cloned() {
             release(&mut volume, &job.claim());
-            volume.workers.extend((job.creates_volume() && state != JobState::Done).then(|| (job.claim(), 0)));
+            volume.workers.extend((job.creates_volume() && state != JobState::Done && !job.is_in_doubt).then(|| (job.claim(), 0)));
             volume.status = if job.stops_volume { VolumeStatus::Stopped } else { volume.status };
             self.put_volume(view, &volume);
         }
@@ -124,6 +129,19 @@ fn conflicts(view: &ClusterView, job: &Job, other: &Job) -> bool {
     job.target_id == other.target_id && job.id != other.id && (contains(job, other) || contains(other, job))
 }
 
+/// What the operator has to decide about a job in doubt.
+fn doubt(Job { kind, target, snapshot, safety, .. }: &Job) -> String {
+    let remedy = match (kind, safety) {
+        (JobKind::Restore, Some(safety)) => format!("is partly restored: restore {snapshot} again, or {safety} to undo it"),
+        (JobKind::Restore, None) => format!("is partly restored: restore {snapshot} again"),
+        _ => format!("is incomplete: delete it, and clone {snapshot} again"),
+    };
+    format!(
+        "the store has lost how this ended, so it was not continued. If it had not ended, {target} {remedy}. \
+         Otherwise run: brickraft volume snapshot cancel {target}"
+    )
+}
+
 pub struct JobRunner(pub Rc<Context>, pub Threads<String, JobState>);
 
 impl Worker for JobRunner {
@@ -139,7 +157,10 @@ impl Worker for JobRunner {
         for job in open {
             let is_orphan = target(&view, job).is_none() && view.unsupported.is_empty();
             let alike = running.iter().filter(|other| (other.kind, &other.target_id) == (job.kind, &job.target_id)).count();
-            if is_orphan || (job.state == JobState::Cancelling && (job.creates_volume() || !has_claim(&view, job))) {
+            if job.is_in_doubt && !is_orphan {
+                cleanup = Transaction::default();
+                cleanup.finish(&view, job.clone(), (JobState::Cancelled, Some(doubt(job))));
+            } else if is_orphan || (job.state == JobState::Cancelling && (job.creates_volume() || !has_claim(&view, job))) {
                 cleanup = Transaction::default();
                 cleanup.finish(&view, job.clone(), (JobState::Cancelled, is_orphan.then(|| "the volume was deleted".into())));
             } else if has_claim(&view, job) || (alike < RUNNING_MAX && !running.iter().any(|other| conflicts(&view, job, other))) {
