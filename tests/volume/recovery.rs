@@ -276,6 +276,7 @@ fn quotas_and_schedules_come_back_from_the_bricks() {
         let all = site.sh(2, "brickraft volume snapshot schedule list; brickraft volume snapshot config rep");
         assert!(!all.contains("dropped") && !site.sh(2, "brickraft volume quota rep list").contains("/team/y"), "{all}");
         assert_eq!(site.sh(2, "brickraft volume snapshot list rep | grep y_GMT").lines().count(), 1, "the schedule has run again");
+        assert!(site.sh(2, "brickraft volume info rep").contains("auth.reject: 192.0.2.200"), "an option has its old value");
         assert!(all.contains("rep/team") && all.contains("snap-max-hard-limit : 77"), "{all}");
         site.mounted("rep", |mnt| {
             let is_refused =
@@ -292,6 +293,7 @@ fn quotas_and_schedules_come_back_from_the_bricks() {
     site.sh(2, "brickraft volume quota rep limit-usage /team/y 1MB && brickraft volume snapshot schedule add dropped rep yearly --keep 1");
     wait_for_copies(&site, "dropped");
     let members = site.save_snapshot();
+    site.sh(2, "brickraft volume set rep auth.reject 192.0.2.200");
     site.sh(2, "brickraft volume quota rep remove /team/y && brickraft volume snapshot schedule delete dropped");
     site.sh(2, "brickraft volume quota rep limit-usage /team 100MB && brickraft volume quota rep limit-usage /team/x/inner 1MB");
     site.sh(

@@ -37,6 +37,13 @@ def replace_server(site: Site, old: str) -> None:
     site.backups.clear()
 
 
+def dismiss_doubts(site: Site) -> None:
+    """Each restore has ended before the tester loses the store."""
+    for job in site.ask("volume", "snapshot", "jobs"):
+        if job.get("is_in_doubt"):
+            site.attempt("volume", "snapshot", "cancel", job["target"])
+
+
 def action(site: Site, remedy: dict[str, Any]) -> Callable[[], object] | None:
     """None if the remedy only shows something, or its condition does not hold."""
     words, host = shlex.split(remedy["run"], comments=True), remedy["on"]
@@ -49,6 +56,8 @@ def action(site: Site, remedy: dict[str, Any]) -> Callable[[], object] | None:
             return lambda: site.attempt(*words[1:]).returncode or site.emptied.remove(server)
         case ["brickraft", "volume", "recover", _] if remedy["when"] is None:
             return lambda: site.attempt(*words[1:])
+        case ["brickraft", "volume", "snapshot", "jobs"]:
+            return lambda: dismiss_doubts(site)
         case ["brickraft", "volume", "reset-brick", *_] | ["brickraft", "volume", "check", _, "--repair"]:
             return lambda: site.attempt(*words[1:])
     return None

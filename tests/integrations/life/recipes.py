@@ -3,6 +3,7 @@
 import shutil
 import signal
 import time
+from typing import Any
 
 import advice
 import judge
@@ -13,7 +14,7 @@ from layouts import copies, remove_copy, with_copies, with_groups
 from life import Life, step
 from model import copy
 from sites import Brick, Site
-from snapshots import add_schedule
+from snapshots import add_schedule, restore
 from specimens import describe
 
 # Bricks get their copy of quotas and schedules "a few seconds after each change".
@@ -105,7 +106,11 @@ def go_on_with_other_store(life: Life, site: Site, schedule: str) -> None:
 @step("snapshot save", "snapshot status", "snapshot restore", "cluster secure", "volume recover")
 def old_store(life: Life) -> None:
     site = life.pick()
-    site.back_up_store()
+    if site is life.source and life.chance():
+        # The backup may show the restore as running.
+        restore(life, meanwhile=site.back_up_store)
+    else:
+        site.back_up_store()
     schedule = prepare_loss_of_store(life, site)
     backup = life.rng.choice(site.backups)
     print(f"      from {backup.name}")
@@ -157,6 +162,10 @@ def restore_brick(brick: Brick) -> None:
     shutil.rmtree(backup)
 
 
+def has_diverged(verdict: dict[str, Any]) -> bool:
+    return any(finding["code"] == "conflict" and "diverged" in finding["what"] for finding in verdict["findings"])
+
+
 @step()
 def brick_from_backup(life: Life) -> None:
     """It starts with the newer copies running, or before them."""
@@ -171,9 +180,15 @@ def brick_from_backup(life: Life) -> None:
         time.sleep(POSITION_SECONDS)
         site.end(*site.pool, how=life.rng.choice([signal.SIGTERM, signal.SIGKILL]))
         restore_brick(brick)
-        newer = next(other.host for other in group if other != brick)
-        site.boot(*(host for host in site.pool if host != newer))
-        advice.follow(site)
+        newer = next(other for other in group if other != brick)
+        site.boot(*(host for host in site.pool if host != newer.host))
+        # A background job, such as the removal of a snapshot, may write to the old copy before the newer one returns.
+        advice.follow(site, lambda verdict: verdict["state"] == "well" or has_diverged(verdict))
+        if has_diverged(advice.status(site)):
+            print("      the copies have diverged")
+            site.volume("recover", "source-brick", newer, "force")
+            advice.follow(site, replication.is_well_but_for_session)
+    life.sync(after_fault=True)
 
 
 def with_one_pair(life: Life) -> Site:

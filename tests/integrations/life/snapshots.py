@@ -1,6 +1,7 @@
 """Steps with snapshots: restores, clones, schedules, and the space that they give back."""
 
 import os
+from typing import Callable
 
 import advice
 import judge
@@ -21,10 +22,11 @@ def last_job(site: Site, target: str) -> dict:
 
 
 @step("volume snapshot restore", "volume snapshot jobs")
-def restore(life: Life) -> None:
+def restore(life: Life, meanwhile: Callable[[], object] = lambda: None) -> None:
     site, (name, state) = life.source, life.some_snapshot()
     before = site.model.state(state.scope)
     site.snapshot("restore", name, "--no-wait")
+    meanwhile()
     life.maybe_crash(site)
     job = last_job(site, f"{site.name}/{state.scope}".rstrip("/"))
     require(job["state"] == "done", f"the restore of {name} has ended as {job}")

@@ -1,5 +1,5 @@
-//! Keeps a copy of each volume's quotas, schedules, snapshot settings and unfinished restores and clones on the bricks of its first groups,
-//! for `volume recover`.
+//! Keeps a copy of each volume's options, quotas, schedules, snapshot settings and unfinished restores and clones on the bricks of its
+//! first groups, for `volume recover`.
 //!
 //! The store's leader gives each state a *generation*, records that in the store, and only then writes the copies. So a brick with a higher
 //! generation shows that the store was restored from a backup. Nothing is overwritten then, and `status` asks for a recovery.
@@ -17,7 +17,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use brickraft_engine::kv::types::RangeRequest;
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects};
-use brickraft_volume::options::QUOTA;
+use brickraft_volume::record::{GEO_KEY, LEVEL_KEY};
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -41,13 +41,16 @@ struct Policies {
     projects: Vec<Project>,
     schedules: Vec<Schedule>,
     config: SnapshotConfig,
+    /// A brick's label has them too, but follows a store that has gone back in time.
+    options: BTreeMap<String, String>,
     /// The restores and clones that may have left a tree half written, as a store that has lost them should have them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     jobs: Vec<Job>,
 }
 
 impl Policies {
-    fn of(view: &ClusterView, volume_id: &str) -> Self {
+    fn of(view: &ClusterView, volume: &VolumeRecord) -> Self {
+        let volume_id = volume.id.as_str();
         let all = view.projects_of(volume_id);
         let has_limits = all.iter().any(|(_, project)| project.limits().is_some());
         let own = view.schedules().filter(|schedule| schedule.volume_id == volume_id);
@@ -55,9 +58,10 @@ impl Policies {
         schedules.sort_by(|a, b| a.name.cmp(&b.name));
         let mut projects = Vec::from_iter(all.iter().filter(|_| has_limits).map(|(_, project)| unlabelled(project)));
         projects.sort_by_key(|project| project.dir);
+        let options = volume.configured_options().map(|(key, value)| (key.clone(), value.clone())).collect();
         let jobs = view.snapshot_jobs.values().filter(|job| job.target_id == volume_id);
         let jobs = jobs.filter(|job| job.is_in_doubt || (!job.is_finished() && has_claim(view, job))).map(Job::in_doubt).collect();
-        Self { projects, schedules, config: view.snapshot_configs.get(volume_id).copied().unwrap_or_default(), jobs }
+        Self { projects, schedules, config: view.snapshot_configs.get(volume_id).copied().unwrap_or_default(), options, jobs }
     }
 }
 
@@ -142,7 +146,7 @@ pub(in crate::node) async fn answer(disks: &DiskCalls, path: &str, volume_id: &s
 type Settled = (Policies, Vec<(Holder, u64)>, u64);
 
 fn state_of(view: &ClusterView, volume: &VolumeRecord) -> Settled {
-    (Policies::of(view, &volume.id), holders(view, volume), view.revision(&volume_key(&volume.name)))
+    (Policies::of(view, volume), holders(view, volume), view.revision(&volume_key(&volume.name)))
 }
 
 /// Writes the copies of a volume before a job changes its files. If that fails, the job goes on, and the next round tries again.
@@ -205,8 +209,7 @@ async fn update(cx: &Context, id: &str, name: &str, (policies, holders, _): &Set
     let found = generations(cx, id, &holders).await;
     let (mut version, revision) = Version::stored(cx, id).await?;
     if found.iter().any(|generation| *generation > Some(version.generation)) {
-        let error =
-            anyhow!("the bricks of {name} have newer quotas, schedules or restores than the store; run: brickraft volume recover {name}");
+        let error = anyhow!("the bricks of {name} have newer settings or restores than the store; run: brickraft volume recover {name}");
         return Err(Permanent(error).into());
     }
     if revision == 0 && *policies == Policies::default() {
@@ -233,6 +236,8 @@ async fn update(cx: &Context, id: &str, name: &str, (policies, holders, _): &Set
 pub struct NewerCopy {
     version: Version,
     policies: Policies,
+    /// A volume that the store does not know gets its options from a label, which is written sooner.
+    replaces_options: bool,
 }
 
 impl NewerCopy {
@@ -242,20 +247,25 @@ impl NewerCopy {
         let Some((holder, _)) = newer.max_by_key(|(_, generation)| *generation) else { return Ok(None) };
         let copy: String = holder.ask(cx, volume_id, PolicyCall::Read).await.context("read the quotas and schedules from a brick")?;
         let (version, content) = Version::split(&copy).context("the copy of the quotas and schedules has changed; try again")?;
-        Ok(Some(Self { version, policies: serde_json::from_str(content)? }))
+        let replaces_options = cx.cluster.view().volumes.values().any(|volume| volume.id == volume_id);
+        Ok(Some(Self { version, policies: serde_json::from_str(content)?, replaces_options }))
     }
 
     /// A line of the plan.
     pub fn describe(&self) -> String {
         let quotas = self.policies.projects.iter().filter(|project| project.limits().is_some()).count();
         let jobs = String::from_iter(self.policies.jobs.iter().map(|job| format!("; {job} had not ended")));
-        format!("from the bricks: {quotas} quotas, {} snapshot schedules, and the snapshot settings{jobs}", self.policies.schedules.len())
+        format!(
+            "from the bricks: {quotas} quotas, {} snapshot schedules, the snapshot settings and the options{jobs}",
+            self.policies.schedules.len()
+        )
     }
 
     /// Replaces the store's policies. The version comes last, so that it can be repeated.
-    pub async fn apply(&self, cx: &Context, VolumeRecord { id: volume_id, name, .. }: &VolumeRecord) -> Result<()> {
-        let (Policies { projects, schedules, config, jobs }, view) = (&self.policies, cx.cluster.read().await?);
-        let stored = Policies::of(&view, volume_id);
+    pub async fn apply(&self, cx: &Context, volume: &VolumeRecord) -> Result<()> {
+        let volume_id = volume.id.as_str();
+        let (Policies { projects, schedules, config, options, jobs }, view) = (&self.policies, cx.cluster.read().await?);
+        let stored = Policies::of(&view, volume);
         let removed = stored.schedules.iter().filter(|old| schedules.iter().all(|new| new.name != old.name));
         let mut changes = Vec::from_iter(removed.map(|old| Change::Delete(old.key())));
         for schedule in schedules.iter().filter(|schedule| !stored.schedules.contains(schedule)) {
@@ -287,8 +297,13 @@ impl NewerCopy {
             let plan = |all: &Projects| Ok(batch.iter().flat_map(|project| edits(all, &copied, project)).collect());
             ProjectRecords::default().edit(cx, volume_id, plan).await?;
         }
-        if projects.iter().any(|project| project.limits().is_some()) {
-            cx.cluster.change_volume(name, |volume| Ok(volume.options.insert(QUOTA.into(), "on".into()))).await?;
+        let replace_options = |volume: &mut VolumeRecord| {
+            volume.options.retain(|key, _| [LEVEL_KEY, GEO_KEY].contains(&key.as_str()));
+            volume.options.extend(options.clone());
+            Ok(())
+        };
+        if self.replaces_options {
+            cx.cluster.change_volume(&volume.name, replace_options).await?;
         }
         let (_, revision) = Version::stored(cx, volume_id).await?;
         ensure!(self.version.store(cx, volume_id, revision).await?, "the policies were changed meanwhile");
