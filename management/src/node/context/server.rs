@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result};
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::LocalFuture;
 use brickraft_engine::kv::types::Keyspace;
+use brickraft_engine::kv::types::RangeRequest;
 use brickraft_engine::types::NodeId;
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -81,7 +82,17 @@ impl Context {
     }
 
     /// Waits for an election to end. Returns the leader, unless that is this server.
+    /// A leader that has just failed is not returned: a linearizable read waits for its successor.
     pub async fn remote_leader(&self) -> Result<Option<NodeId>> {
+        if self.last_remote_leader().await?.is_none() {
+            return Ok(None);
+        }
+        self.cluster.range(&RangeRequest { key: "leader".into(), count_only: true, ..RangeRequest::default() }).await?;
+        self.last_remote_leader().await
+    }
+
+    /// The same without that round trip, for callers that retry.
+    pub async fn last_remote_leader(&self) -> Result<Option<NodeId>> {
         let leader = async || self.cluster.member().last_status().leader.context("the cluster has no leader; see `brickraft peer status`");
         Ok(Some(retry(ELECTION_WAIT, Duration::from_millis(50), leader).await?).filter(|leader| *leader != self.node))
     }

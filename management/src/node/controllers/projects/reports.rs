@@ -51,7 +51,7 @@ impl Worker for Reporter {
         };
         if let Some(report) = report {
             let send = async {
-                match cx.remote_leader().await? {
+                match cx.last_remote_leader().await? {
                     Some(leader) => cx.ask_node(&cx.cluster.view(), leader, Ask::UsageReport { brick, report }, ANSWER_TIMEOUT).await,
                     None => self.ledgers.take_report(cx, brick, &report),
                 }
