@@ -161,11 +161,14 @@ impl Files for Stream<'_> {
             [SEEK_DATA, SEEK_HOLE].map(|whence| Query::At(self.cut, Fop::Lseek { gfid, offset: range.start, whence }))
         });
         let offsets = self.source.ask(seeks, |answer| match answer {
-            Ok((Answer::Reply(Reply::Offset(offset)), _)) => Ok(Some(offset)),
-            Err(Errno::ENXIO) => Ok(Some(u64::MAX)),
+            Ok((Answer::Reply(Reply::Offset(offset)), _)) => Ok(Some(Some(offset))),
+            Err(Errno::ENXIO) => Ok(Some(Some(u64::MAX))),
+            Err(Errno::EIO) => Ok(Some(None)),
             other => other.map(|_| None),
         })?;
         let found = spans.iter().zip(offsets.as_chunks().0).map(|((index, range), &[data, hole])| {
+            // The reads find out which pages of a damaged file are lost.
+            let Some((data, hole)) = data.zip(hole) else { return Some(range.clone()) };
             self.is_sparse[*index] |= data > range.start || hole < range.end;
             Some(data..hole.max(data))
         });

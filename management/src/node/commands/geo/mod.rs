@@ -2,6 +2,7 @@
 
 mod create;
 
+use super::health::ask_primaries;
 use super::secure::credential_create;
 use crate::geo::{Call, Command, GeoRequest, Role, Round, Session, Status, attach, statuses};
 use crate::node::bricks::Bricks;
@@ -14,6 +15,8 @@ use crate::node::controllers::geo::side::{Side, Site};
 use crate::node::security::{Caller, access, disclose, is_secure};
 use crate::records::ClusterView;
 use anyhow::{Context as _, Result, bail, ensure};
+use brickraft_brick::replica::AdminRequest;
+use brickraft_brick::store::NO_GOOD_COPY;
 use brickraft_volume::apply::WHOLE_VOLUME;
 use serde_json::Value;
 use std::rc::Rc;
@@ -78,6 +81,7 @@ impl GeoCommands {
         match (&command, session.role) {
             (Command::Promote { force: false }, Role::Target) => {
                 session.clone().obey(&command)?;
+                check_undamaged(side, name, session).await?;
                 let yielded = Link::reach(side, &session.peer, &Call::Yield(side.position(session))).await;
                 yielded.context("the source has not handed over (if it is lost, use `promote force`)")?;
             }
@@ -128,6 +132,18 @@ impl GeoCommands {
         };
         value(side.position(&session))
     }
+}
+
+/// Refuses a planned switch to a target whose bricks have found a loss, unless its last round has compared the volumes.
+async fn check_undamaged(side: &Side, name: &str, session: &Session) -> Result<()> {
+    if session.base.as_ref().is_some_and(|base| base.time == session.repaired) {
+        return Ok(());
+    }
+    let groups = ask_primaries(&side.cx, name, AdminRequest::Info).await?.groups;
+    if let Some(loss) = groups.iter().flat_map(|group| &group.damage).find(|line| line.starts_with(NO_GOOD_COPY)) {
+        bail!("the target is damaged ({loss}); run `repair` at the source first, or use `promote force`");
+    }
+    Ok(())
 }
 
 /// That of the request, and the place for that of the answer.

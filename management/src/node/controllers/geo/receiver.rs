@@ -186,17 +186,23 @@ impl Attempt {
     }
 
     /// Claims the volume for a comparing round, which can begin with any tree.
-    async fn begin_comparison(&self, offer: &Offer) -> Result<(Writer, Session)> {
+    async fn begin_comparison(&self, offer: &Offer, hashes: Arc<dyn Source>) -> Result<(Writer, Session)> {
         let (side, session) = (&self.side, self.side.read().await?);
         let has_kept = session.round.as_ref().is_some_and(|round| round.has_kept_target);
-        if offer.from.is_none() && !has_kept {
+        let may_be_better = match offer.from {
+            _ if has_kept => false,
+            None => true,
+            // A difference in the common snapshot is damage on one side, and nobody knows on which.
+            Some(base) => !session.is_incomplete && !self.compare_with_base(base, hashes).await?.differences.is_empty(),
+        };
+        if may_be_better {
             if session.round.is_some() {
                 let (writer, session) = Writer::claim(side, &Session::abandon_round).await?;
                 self.roll_back(&writer, &session).await?;
             }
             keep_state(side, session.base.as_ref().context("the session has no snapshot")?).await?;
         }
-        let has_kept_target = has_kept || offer.from.is_none();
+        let has_kept_target = has_kept || may_be_better;
         let fresh = Round { compares: true, has_kept_target, ..Round::new(offer.snapshot.id.clone(), offer.snapshot.time) };
         Writer::claim(side, &|session| session.round = Some(fresh.clone())).await
     }
@@ -222,8 +228,8 @@ impl Attempt {
     /// Makes the live tree equal to the offered snapshot.
     async fn apply(&self, offer: &Offer, tunnel: &Tunnel, source: RemoteSource) -> Result<Session> {
         let (side, compares, cut) = (&self.side, offer.compares, offer.snapshot.cut);
-        let (writer, session) = if compares { self.begin_comparison(offer).await? } else { self.begin(offer).await? };
         let [data, hashes] = if compares { source.split() } else { [source.clone(), source] }.map(|end| Arc::new(end) as Arc<dyn Source>);
+        let (writer, session) = if compares { self.begin_comparison(offer, hashes.clone()).await? } else { self.begin(offer).await? };
         let is_spread = self.decide_placement(offer, &writer, &session, data.clone()).await?;
         let [data, hashes] = [data, hashes].map(|end| as_placed(end, is_spread));
         let stored = session.round.and_then(|round| round.cursor).map(Cursor::deserialize).transpose()?;
@@ -268,12 +274,17 @@ impl Attempt {
         .await
     }
 
-    async fn verify(&self, theirs: &Point, source: RemoteSource) -> Result<Outcome> {
+    /// Compares this side's last snapshot with the source's at `cut`.
+    async fn compare_with_base(&self, cut: Cut, hashes: Arc<dyn Source>) -> Result<Verdict> {
         let Session { base: Some(ours), is_spread, .. } = self.side.read().await? else { bail!("the session has no snapshot") };
-        let (reader, cut, source) = (Reader::new(&self.side).await?, theirs.cut, as_placed(Arc::new(source), is_spread));
+        let (reader, source) = (Reader::new(&self.side).await?, as_placed(hashes, is_spread));
         let found = reader.run(move |client| Ok(compare([(&*source, cut), (&Hashed(client), ours.cut)])?)).await?;
         let differences = found.differences.iter().map(|text| printable(text)).collect();
-        let verdict = Verdict { data_time: ours.time, objects: found.objects, differences };
+        Ok(Verdict { data_time: ours.time, objects: found.objects, differences })
+    }
+
+    async fn verify(&self, theirs: &Point, source: RemoteSource) -> Result<Outcome> {
+        let verdict = self.compare_with_base(theirs.cut, Arc::new(source)).await?;
         self.side.update(&|session| (session.verified, session.error) = (Some(verdict.clone()), None)).await?;
         Ok(Outcome::Verified(verdict))
     }
