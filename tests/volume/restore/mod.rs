@@ -4,6 +4,7 @@ mod changes;
 mod damage;
 mod moved;
 mod quotas;
+mod refusals;
 mod space;
 mod unsynced;
 

@@ -6,8 +6,8 @@ use brickraft_vocabulary::stripe::BAD_LAYOUT;
 use brickraft_volume::apply::ApplyError;
 use brickraft_volume::rebalance::Trouble;
 
-/// The errors of damaged data.
-const DAMAGE: [Errno; 3] = [Errno::EIO, BAD_LAYOUT, DAMAGED];
+/// The errors of damaged data, and of an object that no disk can hold.
+const LASTING: [Errno; 4] = [Errno::EIO, BAD_LAYOUT, DAMAGED, Errno::E2BIG];
 
 /// Marks an error whose cause stays until an operator or a repair removes it. Without this mark or another type that
 /// [`is_permanent`] knows, an error is temporary.
@@ -18,7 +18,7 @@ pub struct Permanent(pub anyhow::Error);
 /// Whether another attempt alone cannot help.
 pub fn is_permanent(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| match (cause.downcast_ref(), cause.downcast_ref(), cause.downcast_ref()) {
-        (Some(errno), ..) | (_, Some(Trouble::Refused(errno)), _) | (.., Some(ApplyError::Failed(_, errno))) => DAMAGE.contains(errno),
+        (Some(errno), ..) | (_, Some(Trouble::Refused(errno)), _) | (.., Some(ApplyError::Failed(_, errno))) => LASTING.contains(errno),
         (_, Some(Trouble::Table(_)), _) => true,
         _ => cause.is::<Permanent>(),
     })

@@ -49,9 +49,19 @@ pub(super) fn name_error(dir: Gfid, name: &[u8], e: Errno) -> ApplyError {
     ApplyError::Failed(format!("apply the name \"{}\" in directory {dir}", name.escape_ascii()), e)
 }
 
-fn error(fop: &Fop, e: Errno) -> ApplyError {
+/// Whether a group's disk has clearly more room than the bricks reserve.
+fn has_room(client: &Maintenance, group: usize) -> bool {
+    let reply = client.groups.router.group(group).and_then(|group| group.call_as(&Caller::process(), &Fop::StatFs, &[]));
+    matches!(reply, Ok((Reply::StatFs(disk), _)) if disk.bavail > disk.blocks / 16)
+}
+
+fn error((client, table): (&Maintenance, &BucketTable), fop: &Fop, e: Errno) -> ApplyError {
     match (fop.names().min_by_key(|(dir, _)| dir.is_per_group()), fop) {
         (Some((dir, name)), _) => name_error(dir, name, e),
+        // ext4 says the same of a full inode as of a full disk, but freeing space would not help.
+        (_, Fop::SetXattr { gfid, name, .. }) if e == Errno::ENOSPC && has_room(client, table.group_of(gfid.bucket())) => {
+            ApplyError::Failed(format!("object {gfid} has no room for the attribute {}", name.escape_ascii()), Errno::E2BIG)
+        }
         (_, Fop::SetXattr { gfid, name, .. }) => ApplyError::Failed(format!("set {} on object {gfid}", name.escape_ascii()), e),
         _ => ApplyError::Failed(format!("update object {}", subject(fop)), e),
     }
@@ -142,10 +152,11 @@ impl Target {
 
     /// The replies, with `None` for the errors in `expected`.
     pub fn run_except(&mut self, expected: &[Errno], all: impl IntoIterator<Item = Fop>) -> Res<Vec<Option<Reply>>> {
+        let results = self.execute(all.into_iter().map(|fop| (fop, Bytes::new())));
         let check = |(fop, result): (Fop, FopResult)| {
-            result.map(Some).or_else(|e| expected.contains(&e).then_some(None).ok_or_else(|| error(&fop, e)))
+            result.map(Some).or_else(|e| expected.contains(&e).then_some(None).ok_or_else(|| error((&self.client, &self.table), &fop, e)))
         };
-        self.execute(all.into_iter().map(|fop| (fop, Bytes::new()))).into_iter().map(check).collect()
+        results.into_iter().map(check).collect()
     }
 
     pub fn run(&mut self, all: impl IntoIterator<Item = Fop>) -> Res {
@@ -237,7 +248,7 @@ impl Writer<'_> {
 
     /// The first error among the results that have arrived.
     pub fn check(&mut self) -> Res {
-        self.done.drain(..).try_for_each(|(_, fop, result)| result.map(drop).map_err(|e| error(&fop, e)))
+        self.done.drain(..).try_for_each(|(_, fop, result)| result.map(drop).map_err(|e| error((self.client, self.table), &fop, e)))
     }
 }
 

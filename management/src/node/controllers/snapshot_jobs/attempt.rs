@@ -9,7 +9,7 @@ use crate::node::context::{Change, PEER_ALIVE, PEER_ANSWER, TRIES_MAX, clock_s, 
 use crate::node::controllers::policy_copies;
 use crate::node::controllers::projects::former_quotas;
 use crate::node::controllers::projects::records::ProjectRecords;
-use crate::node::controllers::snapshots::{create, find, hold};
+use crate::node::controllers::snapshots::{create, find, hold, plan};
 use crate::node::controllers::threads::Assignment;
 use crate::records::{ClusterView, volume_key};
 use crate::snapshot::{NewSnapshot, Origin, SnapshotRecord};
@@ -212,6 +212,13 @@ impl Attempt<'_> {
                 }
                 Err(e) => return Err(e.into()),
             }
+        }
+        // The leader's refusal of the safety snapshot would arrive as text, and count as temporary.
+        if let (None, Some(volume)) = (taken, super::target(view, job))
+            && let Err(refusal) = plan::projects(view, volume, snapshot)
+            && is_permanent(&refusal)
+        {
+            return Ok((JobState::Cancelled, Some(format!("it cannot be made undoable: {refusal:#}"))));
         }
         let (mut new, volume, holder) = (NewSnapshot::new(&safety_name, &snapshot.path, Origin::Restore), volume.clone(), job.to_string());
         (new.dir, new.description) = (Some(job.dir), format!("The state before snapshot {name} was restored"));

@@ -14,7 +14,7 @@
 mod barrier;
 pub mod coordinator;
 pub mod groups;
-mod plan;
+pub(super) mod plan;
 mod reconcile;
 mod records;
 mod space;

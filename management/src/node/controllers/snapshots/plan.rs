@@ -2,6 +2,7 @@
 
 use super::records::new_id;
 use crate::node::context::claims::check_snapshot;
+use crate::node::context::failure::Permanent;
 use crate::node::context::{clock_s, started};
 use crate::node::controllers::walks::Slot;
 use crate::records::{ClusterView, VolumeRecord};
@@ -65,9 +66,8 @@ pub fn projects(view: &ClusterView, volume: &VolumeRecord, SnapshotRecord { dir,
     let mut nested: Vec<ProjectId> = below.map(|(id, _)| id).chain([top]).collect();
     nested.sort_unstable();
     if let Some(object) = nested.iter().find_map(|id| Slot::of_skipped(view, volume, *id).load::<Vec<String>>(view).into_iter().next()) {
-        bail!(
-            "a snapshot of {path} would not cover {object}; correct that and run `brickraft volume check {name}`, or snapshot the volume"
-        );
+        let remedy = format!("correct that and run `brickraft volume check {name}`, or snapshot the volume");
+        bail!(Permanent(anyhow::anyhow!("a snapshot of {path} would not cover {object}; {remedy}")));
     }
     Ok(nested)
 }
