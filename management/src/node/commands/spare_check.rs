@@ -23,9 +23,19 @@ impl Worker for SpareCheck {
         let spares =
             Vec::from_iter(cx.cluster.view().pool.spares.iter().filter(|s| s.node == cx.node && s.reserved_for.is_none()).cloned());
         for spare in spares {
+            // A store from a backup still lists the spares that `volume recover` has found in use.
+            if cx.cluster.view().bricks.contains_key(&spare.id) {
+                let remove = |pool: &mut PoolRecord| {
+                    pool.spares.retain(|other| other.id != spare.id);
+                    Ok(())
+                };
+                change(cx, &remove).await?;
+                continue;
+            }
             let examine = Ask::BrickExamine { path: spare.path.clone() };
             let fault = match cx.ask_node::<Examined>(&cx.cluster.view(), cx.node, examine, PEER_ANSWER).await {
                 Ok(found) if (&*found.volume, found.brick) == (SPARE_VOLUME, spare.id) => None,
+                Ok(found) if found.brick == spare.id => Some("it has become a brick; keep its files for `volume recover`".to_owned()),
                 Ok(_) => Some("its directory holds another brick".to_owned()),
                 Err(e) => Some(plain(&format!("{e:#}"))),
             };

@@ -58,6 +58,6 @@ pub fn is_receiving(view: &ClusterView, name: &str) -> bool {
 /// Refuses while a restore or a clone may still write to the volume.
 pub fn check_no_jobs(view: &ClusterView, VolumeRecord { id, name, .. }: &VolumeRecord) -> Result<()> {
     let is_idle = view.snapshot_jobs.values().all(|job| job.target_id != *id || job.is_finished());
-    ensure!(is_idle, "a restore or a clone is writing to volume {name} (brickraft volume snapshot jobs {name})");
+    ensure!(is_idle, "a restore or a clone is writing to volume {name} (brickraft volume snapshot jobs)");
     Ok(())
 }
