@@ -28,6 +28,13 @@ const fn next_state(record: Option<SnapshotState>, mark: Option<MarkerState>) ->
     }
 }
 
+/// A brick from a backup has markers of snapshots that were deleted since, in which the other groups would show later files.
+/// A store that has `recorded` a later cut has known them.
+fn delete_leftovers(marks: &mut Marks, recorded: &BTreeSet<Cut>, is_partial: impl Fn(Cut) -> bool) {
+    let known = marks.range_mut(..recorded.last().copied().unwrap_or_default());
+    known.filter(|(cut, _)| !recorded.contains(cut) && is_partial(**cut)).for_each(|(_, state)| *state = MarkerState::Deleted);
+}
+
 /// Records and markers agree.
 pub struct Agreement {
     /// The highest cut that was ever used.
@@ -46,6 +53,8 @@ pub(super) async fn run(groups: &Groups<'_>, must_sync: bool) -> Result<Option<A
     for state in [MarkerState::Pending, MarkerState::Ready, MarkerState::Deleted] {
         marks.extend(reports.iter().flatten().flat_map(|report| &report.cuts[state as usize]).map(|cut| (*cut, state)));
     }
+    let is_partial = |cut| reports.iter().flatten().any(|report| report.state(cut).is_none());
+    delete_leftovers(&mut marks, &snapshots.all().map(|record| record.cut).collect(), is_partial);
     if is_complete && update_records(groups, &snapshots, &marks).await? {
         return Ok(None);
     }
@@ -155,6 +164,14 @@ mod tests {
             assert_eq!(next_state(record, Some(MarkerState::Ready)), Some(Ready));
             assert_eq!([Some(MarkerState::Deleted), None].map(|mark| next_state(record, mark)), [record.map(|_| Deleting); 2]);
         }
+    }
+
+    #[test]
+    fn a_marker_that_only_an_old_brick_has_is_deleted_unless_the_store_is_older_still() {
+        let mut marks = Marks::from_iter((1..=5).map(|cut| (Cut(cut), MarkerState::Ready)));
+        delete_leftovers(&mut marks, &[Cut(1), Cut(4)].into(), |cut| cut != Cut(3));
+        marks.retain(|_, state| *state == MarkerState::Deleted);
+        assert_eq!(Vec::from_iter(marks.into_keys()), [Cut(2)]);
     }
 
     #[test]
