@@ -162,7 +162,7 @@ fn running_mounts_follow_a_target_through_rounds_and_a_switch() {
         geo v 127.0.0.1::t create; geo v sync; soon test -d t/d; test "$(stat -c %i t/d/same)" != "$(stat -c %i v/d/same)"
         cd t/d; V=../../v/d; fails Read-only touch new; exec 3< changed 4< same
         echo two > $V/changed; geo v sync; soon grep two changed; grep one <&3
-        echo three > $V/changed; geo v demote; soon fails Stale stat -L /dev/fd/3; grep one <&4
+        echo three > $V/changed; geo v demote; grep three changed; grep one /dev/fd/3; grep one <&4
         geo t promote; echo four >> changed; geo t sync
         soon grep four $V/changed; grep three $V/changed; fails Read-only touch $V/new"#,
     );
