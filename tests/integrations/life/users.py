@@ -1,8 +1,8 @@
 """The users' work. Each call goes to a mount and then to the model, and all of it is synced at the end."""
 
-import errno
 import os
 import shutil
+import subprocess
 from pathlib import Path
 from random import Random
 from typing import Callable
@@ -25,13 +25,8 @@ def write(path: Path, data: bytes, offset: int = 0) -> None:
 
 
 def move(source: Path, target: Path) -> None:
-    """As mv(1) between tenants, whose quotas and snapshots may forbid a rename."""
-    try:
-        source.rename(target)
-    except OSError as error:
-        if error.errno != errno.EXDEV:
-            raise
-        shutil.move(source, target)
+    """The tenants' quotas and snapshots may forbid a rename. Unlike shutil, mv(1) then keeps the holes."""
+    subprocess.run(["mv", "--no-target-directory", source, target], check=True)
 
 
 def choose(rng: Random, model: Path) -> tuple[str, Call]:
