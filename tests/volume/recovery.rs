@@ -306,7 +306,7 @@ fn quotas_and_schedules_come_back_from_the_bricks() {
     for snapshot in ["store.db", "before-quotas.db"] {
         site.sh(2, &format!("cp {snapshot} next.db && mv next.db store.db"));
         site.restore_snapshot(&members);
-        site.says("brickraft volume recover rep");
+        site.says("newer than the store's records");
         assert!(site.follow("An old snapshot").contains("2 quotas, 1 snapshot schedules"));
         check(&site);
     }

@@ -266,6 +266,8 @@ pub struct ClusterView {
     /// The evicted writers by volume id.
     #[doc(hidden)]
     pub evicted: BTreeMap<String, Evicted>,
+    /// By volume id.
+    policy_versions: BTreeMap<String, PolicyVersion>,
     /// When each record that could be read was last changed, by key.
     revisions: SharedMap<String, u64>,
     /// When a record other than a group's configuration, a project, a snapshot, a position or a writer was last written.
@@ -273,7 +275,20 @@ pub struct ClusterView {
     pub layout_revision: u64,
 }
 
+/// What the view needs of that record.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+struct PolicyVersion {
+    generation: u64,
+}
+
 impl ClusterView {
+    /// The newest generation of a volume's options, quotas and schedules that may be on its bricks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn policy_generation(&self, volume_id: &str) -> u64 {
+        self.policy_versions.get(volume_id).map_or(0, |version| version.generation)
+    }
+
     /// Takes one change in. What cannot be read is logged and left out: an older binary must not stumble
     /// over a newer one's records.
     pub fn apply(&mut self, key: &[u8], value: Option<&[u8]>, revision: u64) {
@@ -297,6 +312,7 @@ impl ClusterView {
             "walk" => set(&mut self.walks, Some(key.to_owned()), key, value),
             "geo" => set(&mut self.geo, Some(rest.to_owned()), key, value),
             "evicted" => set(&mut self.evicted, Some(rest.to_owned()), key, value),
+            "policy-version" => set(&mut self.policy_versions, Some(rest.to_owned()), key, value),
             "snapshot-config" => set(&mut self.snapshot_configs, Some(rest.to_owned()), key, value),
             "snapshot-schedule" => self.set_schedule(key, value),
             "brick" => set(&mut self.bricks, hex(rest), key, value),

@@ -89,3 +89,25 @@ fn forget_a_failover(lab: &mut Lab) {
     h2.mount("h2", "copy", "mnt");
     assert_eq!(sh(h2, "mnt", "echo more >> work; sync work; cat work"), "precious\nmore\n");
 }
+
+#[test]
+fn an_old_store_does_not_resume_a_stopped_session() {
+    let mut lab = two_sites();
+    let h1 = &lab.hosts[0];
+    geo(h1, "rep config interval 1s");
+    geo(h1, "rep start");
+    let url = save_store(h1);
+    geo(h1, "rep stop");
+    geo(h1, "rep sync");
+    let sent = tree(&lab.hosts[1], "copy");
+    sh(h1, "mnt", "rm -r a");
+    h1.unmount("mnt");
+    let is_copied =
+        || fs::read_to_string(h1.path(h1.brick("rep0")).join(".brickraft/policies")).is_ok_and(|it| it.contains("is_geo_stopped"));
+    wait_for("the bricks know of the stop", HEAL, || is_copied().then_some(()));
+
+    let said = restore_store(&mut lab.hosts[0], &url, "rep");
+    assert!(said.contains("geo-replication was stopped"), "{said}");
+    assert_eq!(geo(&lab.hosts[0], "status")[0]["state"], "Stopped");
+    assert_eq!(tree(&lab.hosts[1], "copy"), sent);
+}

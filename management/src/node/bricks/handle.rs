@@ -1,9 +1,9 @@
 //! One brick as the management thread sees it. Nothing here waits for a brick that hangs.
 
+use super::ahead::Seen;
 use super::lost_paths::LostPaths;
 use super::meter::Meter;
 use super::threads::BrickThread;
-use crate::recovery::Examined;
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::LocalFuture;
 use brickraft_server::{BrickServer, HeartbeatTable, NodeLease, Status};
@@ -34,7 +34,7 @@ pub(super) enum State {
     /// It cannot be opened, its disk has failed, or it waits for `reset-brick`.
     Failed(String),
     /// It has seen later records than this server has. After a boot that passes in a moment.
-    Ahead(Box<Examined>),
+    Ahead(Box<Seen>),
 }
 
 /// What the two threads share. No lock is held during a disk access.
@@ -122,7 +122,7 @@ impl Brick {
     }
 
     /// What is on its disk, if it waits for newer records than this server has.
-    pub(in crate::node) fn ahead(&self) -> Option<Examined> {
+    pub(in crate::node) fn ahead(&self) -> Option<Seen> {
         if let State::Ahead(disk) = &*self.shared.state() { Some((**disk).clone()) } else { None }
     }
 

@@ -11,6 +11,7 @@
 //! | `runner.rs`, `scrub.rs` | the brick's thread | open the brick, link it to its group, and scrub it |
 //! | `level.rs` | the brick's thread | keeps the brick's format level and the record's equal |
 
+mod ahead;
 pub(super) mod connections;
 mod environment;
 pub(super) mod failover;

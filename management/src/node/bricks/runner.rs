@@ -1,6 +1,7 @@
 //! The part of management that runs on a brick's thread. It follows the records: it opens and closes the brick, keeps its label and its
 //! links current, and passes on the configurations that the brick proposes.
 
+use super::ahead::Seen;
 use super::environment::{Environment, Proposal};
 use super::handle::{Job, Shared, State};
 use super::level::LevelKeeper;
@@ -159,7 +160,7 @@ impl Runner {
 
     fn open(self: &Rc<Self>, record: &BrickRecord, view: &ClusterView) {
         let (path, disks) = (Path::new(&record.path), &self.env.disks.disks);
-        if let Some(disk) = disks.examine(path).ok().filter(|disk| disk.is_ahead_of(record, view)) {
+        if let Some(disk) = Seen::read(&**disks, path).filter(|disk| disk.is_ahead_of(record, view)) {
             let before = std::mem::replace(&mut *self.shared.state(), State::Ahead(Box::new(disk)));
             if !matches!(before, State::Ahead(_)) {
                 tracing::info!(path = %record.path, "the brick is newer than this server's records; it starts when they have caught up");

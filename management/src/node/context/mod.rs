@@ -12,6 +12,7 @@ pub mod join;
 pub mod lookup;
 pub mod outdated_jobs;
 pub mod platform;
+pub mod policy_version;
 mod server;
 pub mod session_records;
 pub mod tls;

@@ -2,14 +2,18 @@
 //! first groups, for `volume recover`.
 //!
 //! The store's leader gives each state a *generation*, records that in the store, and only then writes the copies. So a brick with a higher
-//! generation shows that the store was restored from a backup. Nothing is overwritten then, and `status` asks for a recovery.
+//! generation shows that the store was restored from a backup. Such a brick stays offline, and `status` asks for a recovery.
 
 use super::projects::records::{Edits, ProjectRecords};
 use super::schedules::cron::Cron;
 use super::snapshot_jobs::has_claim;
+use crate::geo::{self, geo_key};
 use crate::names::check_brick_path;
 use crate::node::context::failure::Permanent;
-use crate::node::context::{BATCH_MAX, Change, Context, DiskCalls, Disks, Expect, PEER_ANSWER, Progress, Worker, clock_s, exists, value};
+use crate::node::context::policy_version::{Version, generation_on};
+use crate::node::context::{
+    BATCH_MAX, Change, Context, DiskCalls, Disks, Expect, PEER_ANSWER, Progress, Worker, clock_s, exists, unchanged, value,
+};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, volume_key};
 use crate::snapshot_job::Job;
 use crate::snapshot_policy::{PolicyCall, PolicyRequest, Schedule, SnapshotConfig, config_key};
@@ -43,6 +47,9 @@ struct Policies {
     config: SnapshotConfig,
     /// A brick's label has them too, but follows a store that has gone back in time.
     options: BTreeMap<String, String>,
+    /// The volume is the source of a session that is stopped or paused, perhaps to keep a mistake from the target.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_geo_stopped: bool,
     /// The restores and clones that may have left a tree half written, as a store that has lost them should have them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     jobs: Vec<Job>,
@@ -59,9 +66,18 @@ impl Policies {
         let mut projects = Vec::from_iter(all.iter().filter(|_| has_limits).map(|(_, project)| unlabelled(project)));
         projects.sort_by_key(|project| project.dir);
         let options = volume.configured_options().map(|(key, value)| (key.clone(), value.clone())).collect();
+        let source = view.geo.get(volume_id).filter(|session| session.role == geo::Role::Source);
+        let is_geo_stopped = source.is_some_and(|session| matches!(session.schedule, geo::Schedule::Paused | geo::Schedule::Stopped));
         let jobs = view.snapshot_jobs.values().filter(|job| job.target_id == volume_id);
         let jobs = jobs.filter(|job| job.is_in_doubt || (!job.is_finished() && has_claim(view, job))).map(Job::in_doubt).collect();
-        Self { projects, schedules, config: view.snapshot_configs.get(volume_id).copied().unwrap_or_default(), options, jobs }
+        Self {
+            projects,
+            schedules,
+            config: view.snapshot_configs.get(volume_id).copied().unwrap_or_default(),
+            options,
+            is_geo_stopped,
+            jobs,
+        }
     }
 }
 
@@ -75,25 +91,7 @@ fn unlabelled(project: &Project) -> Project {
     Project { phase: if is_labelled { Phase::Labelling } else { project.phase }, ..project.clone() }
 }
 
-/// The record in the store, and the first line of a copy.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Version {
-    generation: u64,
-    /// Of the generation and the rest of the copy.
-    checksum: u32,
-}
-
 impl Version {
-    fn of(generation: u64, content: &str) -> Self {
-        Self { generation, checksum: crc32c::crc32c_append(crc32c::crc32c(&generation.to_be_bytes()), content.as_bytes()) }
-    }
-
-    /// `None` for a damaged copy.
-    fn split(copy: &str) -> Option<(Self, &str)> {
-        let (first, content) = copy.split_once('\n')?;
-        serde_json::from_str(first).ok().filter(|it: &Self| *it == Self::of(it.generation, content)).map(|version| (version, content))
-    }
-
     /// Also returns the revision of the record.
     async fn stored(cx: &Context, volume_id: &str) -> Result<(Self, u64)> {
         let found = cx.cluster.range(&RangeRequest { key: version_key(volume_id).into(), ..RangeRequest::default() }).await?;
@@ -129,12 +127,13 @@ pub(in crate::node) async fn answer(disks: &DiskCalls, path: &str, volume_id: &s
     let (volume_id, call) = (volume_id.to_owned(), call.clone());
     let work = move |disks: &dyn Disks, path: &Path| {
         ensure!(disks.examine(path)?.volume == volume_id, "{} is a brick of another volume", path.display());
-        let stored = disks.read_policies(path).unwrap_or_default();
-        let generation = |copy| Version::split(copy).map_or(0, |(version, _)| version.generation);
+        let generation = |copy| Version::split(&volume_id, copy).map_or(0, |(version, _)| version.generation);
         match &call {
-            PolicyCall::Generation => value(generation(&stored)),
-            PolicyCall::Read => value(&stored),
-            PolicyCall::Write(copy) if generation(copy) > generation(&stored) => value(disks.write_policies(path, copy)?),
+            PolicyCall::Generation => value(generation_on(disks, path, &volume_id)),
+            PolicyCall::Read => value(disks.read_policies(path).unwrap_or_default()),
+            PolicyCall::Write(copy) if generation(copy) > generation_on(disks, path, &volume_id) => {
+                value(disks.write_policies(path, copy)?)
+            }
             PolicyCall::Write(_) => bail!("the copy on the brick is newer"),
         }
     };
@@ -220,8 +219,8 @@ async fn update(cx: &Context, id: &str, name: &str, (policies, holders, _): &Set
         return Ok(false);
     }
     let content = serde_json::to_string(policies)?;
-    if version != Version::of(version.generation, &content) {
-        version = Version::of(version.generation + 1, &content);
+    if version != Version::of(id, version.generation, &content) {
+        version = Version::of(id, version.generation + 1, &content);
         ensure!(version.store(cx, id, revision).await?, "another leader is at work");
     }
     let call = PolicyCall::Write(format!("{}\n{content}", serde_json::to_string(&version)?));
@@ -246,7 +245,7 @@ impl NewerCopy {
         let newer = holders.iter().zip(found).filter(|(_, generation)| *generation > Some(stored.generation));
         let Some((holder, _)) = newer.max_by_key(|(_, generation)| *generation) else { return Ok(None) };
         let copy: String = holder.ask(cx, volume_id, PolicyCall::Read).await.context("read the quotas and schedules from a brick")?;
-        let (version, content) = Version::split(&copy).context("the copy of the quotas and schedules has changed; try again")?;
+        let (version, content) = Version::split(volume_id, &copy).context("the copy of the quotas and schedules has changed; try again")?;
         let replaces_options = cx.cluster.view().volumes.values().any(|volume| volume.id == volume_id);
         Ok(Some(Self { version, policies: serde_json::from_str(content)?, replaces_options }))
     }
@@ -255,6 +254,7 @@ impl NewerCopy {
     pub fn describe(&self) -> String {
         let quotas = self.policies.projects.iter().filter(|project| project.limits().is_some()).count();
         let jobs = String::from_iter(self.policies.jobs.iter().map(|job| format!("; {job} had not ended")));
+        let jobs = jobs + if self.policies.is_geo_stopped { "; geo-replication was stopped" } else { "" };
         format!(
             "from the bricks: {quotas} quotas, {} snapshot schedules, the snapshot settings and the options{jobs}",
             self.policies.schedules.len()
@@ -264,7 +264,7 @@ impl NewerCopy {
     /// Replaces the store's policies. The version comes last, so that it can be repeated.
     pub async fn apply(&self, cx: &Context, volume: &VolumeRecord) -> Result<()> {
         let volume_id = volume.id.as_str();
-        let (Policies { projects, schedules, config, options, jobs }, view) = (&self.policies, cx.cluster.read().await?);
+        let (Policies { projects, schedules, config, options, is_geo_stopped, jobs }, view) = (&self.policies, cx.cluster.read().await?);
         let stored = Policies::of(&view, volume);
         let removed = stored.schedules.iter().filter(|old| schedules.iter().all(|new| new.name != old.name));
         let mut changes = Vec::from_iter(removed.map(|old| Change::Delete(old.key())));
@@ -280,6 +280,11 @@ impl NewerCopy {
             if last.is_none_or(|last| last.id != job.id && last.is_finished()) {
                 changes.extend(last.map(|last| Change::Delete(last.key())).into_iter().chain([Change::put(job.key(), job)]));
             }
+        }
+        if let Some(mut session) = view.geo.get(volume_id).filter(|session| *is_geo_stopped && session.role == geo::Role::Source).cloned() {
+            session.obey(&geo::Command::Stop)?;
+            let (expect, change) = (unchanged(&view, &geo_key(volume_id)), Change::put(geo_key(volume_id), &session));
+            ensure!(cx.cluster.commit(&[expect], vec![change]).await?, "the session of geo-replication was changed meanwhile");
         }
         drop(view);
         while !changes.is_empty() {
@@ -322,16 +327,4 @@ fn edits(stored: &Projects, copied: &Projects, wanted: &Project) -> Edits {
     let other = stored.at(&wanted.path).filter(|other| *other != id && !wanted.is_displaced);
     let displaced = other.and_then(|other| Some((other, Some(Project { is_displaced: true, ..stored.get(other)?.clone() }))));
     displaced.into_iter().chain([(id, Some(Project { parent, ..wanted.clone() }))]).collect()
-}
-
-#[test]
-fn a_copy_with_any_wrong_byte_is_ignored() {
-    let content = serde_json::to_string(&Policies::default()).unwrap();
-    let copy = format!("{}\n{content}", serde_json::to_string(&Version::of(3, &content)).unwrap());
-    assert_eq!(Version::split(&copy).map(|(version, rest)| (version.generation, rest)), Some((3, &*content)));
-    for at in 0..copy.len() {
-        let mut bytes = copy.clone().into_bytes();
-        bytes[at] ^= 1;
-        assert_eq!(Version::split(&String::from_utf8(bytes).unwrap()), None, "byte {at}");
-    }
 }

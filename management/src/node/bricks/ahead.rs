@@ -1,0 +1,26 @@
+//! A brick that has seen later records than the store has does not serve: the older ones would let in, expire or overwrite too much.
+
+use crate::node::context::Disks;
+use crate::node::context::policy_version::generation_on;
+use crate::records::{BrickRecord, ClusterView};
+use crate::recovery::Examined;
+use std::path::Path;
+
+/// What a brick's directory says about the records that it has seen.
+#[derive(Clone, Debug)]
+pub(in crate::node) struct Seen {
+    disk: Examined,
+    policy_generation: u64,
+}
+
+impl Seen {
+    pub(super) fn read(disks: &dyn Disks, path: &Path) -> Option<Self> {
+        let disk = disks.examine(path).ok()?;
+        Some(Self { policy_generation: generation_on(disks, path, &disk.volume), disk })
+    }
+
+    pub(in crate::node) fn is_ahead_of(&self, record: &BrickRecord, view: &ClusterView) -> bool {
+        let volume = view.volumes.get(&record.volume).filter(|volume| (self.disk.brick, &self.disk.volume) == (record.id, &volume.id));
+        self.disk.is_ahead_of(record, view) || volume.is_some_and(|volume| self.policy_generation > view.policy_generation(&volume.id))
+    }
+}
