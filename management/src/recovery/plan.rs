@@ -121,7 +121,14 @@ impl<'a> Evidence<'a> {
             let other_name = other_name.or_else(|| view.volumes.values().find(|v| v.id == disk.volume && v.name != name).map(|v| &v.name));
             if Some(&disk.volume) != id || other_name.is_some() {
                 let other = other_name.map_or_else(|| format!("another volume (id {})", disk.volume), |other| format!("volume {other}"));
-                ensure!(at.expected.is_some(), "{} is a brick of {other}, not of {name}", at.name);
+                let is_namesake = other_name.is_none() && disk.label.is_some() && view.volumes.contains_key(name);
+                let advice = format!("; if that has taken the name since, stop and delete the store's {name} first, which keeps its files");
+                ensure!(
+                    at.expected.is_some(),
+                    "{} is a brick of {other}, not of {name}{}",
+                    at.name,
+                    if is_namesake { &advice } else { "" }
+                );
                 continue;
             }
             if let Some((first, _)) = disks.iter().find(|(_, first)| first.brick == disk.brick) {

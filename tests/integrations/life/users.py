@@ -1,8 +1,10 @@
 """The users' work. Each call goes to a mount and then to the model, and all of it is synced at the end."""
 
+import errno
 import os
 import shutil
 import subprocess
+import time
 from pathlib import Path
 from random import Random
 from typing import Callable
@@ -10,6 +12,8 @@ from typing import Callable
 from model import TENANTS
 from specimens import acl, sync
 from testbed import HEAD_BYTES
+
+LABELLING_SECONDS = 30
 
 # Takes the root of the mount or of the model.
 Call = Callable[[Path], object]
@@ -80,11 +84,24 @@ def sync_all(mount: Path, model: Path) -> None:
             sync(mount / path.relative_to(model))
 
 
+def call_between_labellings(call: Call, mount: Path) -> None:
+    """A rename within a tenant can fail with EXDEV while its labels are set or removed."""
+    deadline = time.monotonic() + LABELLING_SECONDS
+    while True:
+        try:
+            call(mount)
+            return
+        except OSError as error:
+            if error.errno != errno.EXDEV or time.monotonic() > deadline:
+                raise
+        time.sleep(0.2)
+
+
 def work(rng: Random, mount: Path, model: Path, count: int, log: Path) -> None:
     for _ in range(count):
         text, call = choose(rng, model)
         with open(log, "a") as file:
             print(f"{mount}: {text}", file=file)
-        call(mount)
+        call_between_labellings(call, mount)
         call(model)
     sync_all(mount, model)

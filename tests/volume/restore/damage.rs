@@ -7,6 +7,7 @@ use crate::writer::write_durably;
 use serde_json::{Value, json};
 use std::fs;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 const FILES: usize = 5;
@@ -51,4 +52,43 @@ fn a_restore_and_a_clone_skip_only_a_damaged_block_and_name_its_file() {
         write_durably(&top.join(format!("letter{DAMAGED}")), b"rewritten").expect("the directory is usable");
         host.unmount("mnt2");
     }
+}
+
+#[test]
+fn a_restore_gets_past_files_that_the_brick_has_lost_or_cut_and_names_them() {
+    let (lab, mnt) = one_server(1);
+    let (host, brick) = (&lab.hosts[0], lab.hosts[0].path(lab.hosts[0].brick("v0")));
+    let names = ["changed-cut", "deleted-cut", "deleted-lost", "intact", "dir/lost"];
+    sh(&mnt, "mkdir dir");
+    names.iter().enumerate().for_each(|(n, name)| write_durably(&mnt.join(name), &content(n)).expect("write"));
+    let inodes = names.map(|name| fs::metadata(brick.join(name)).expect("stat").ino());
+    snapshot(host, "create s v no-timestamp");
+    sh(&mnt, "echo more >> changed-cut; rm deleted-* intact; sync changed-cut .");
+    host.unmount("mnt");
+    host.ok(&["volume", "stop", "v"]);
+    let [changed, deleted, lost, _, live] = inodes;
+    sh(&brick, &format!("truncate -s 1000 $(find . -inum {changed} -o -inum {deleted}); rm $(find . -inum {lost} -o -inum {live})"));
+    host.ok(&["volume", "start", "v"]);
+    let mnt = host.mount("h1", "v", "mnt");
+    sh(&mnt, "ls .snaps/s/dir || true");
+
+    let said = text(&host.output(&words("restore s")).stderr);
+    assert!(["/changed-cut", "/deleted-cut", "/deleted-lost", "may be missing: /dir"].iter().all(|part| said.contains(part)), "{said}");
+    assert!(fs::read(mnt.join("intact")).expect("read") == content(3));
+    fs::read(mnt.join(".snaps/s/deleted-lost")).expect_err("the snapshot would show the zeros of the new file");
+}
+
+#[test]
+fn the_lost_end_of_a_chunk_is_not_copied_as_a_hole() {
+    let (lab, mnt) = one_server(2);
+    let host = &lab.hosts[0];
+    sh(&mnt, "for f in kept deleted; do { yes head | head -c 4M; yes chunk | head -c 4M; } > $f; done; sync kept deleted");
+    snapshot(host, "create s v no-timestamp");
+    sh(&mnt, "rm deleted; sync .");
+    host.unmount("mnt");
+    host.ok(&["volume", "stop", "v"]);
+    sh(&host.path(host.brick("")), "truncate -s 100k $(find v0 v1 -type f -size +1M -exec grep -l chunk {} +)");
+    host.ok(&["volume", "start", "v"]);
+    let said = text(&host.output(&words("clone v/copy s")).stderr);
+    assert!(said.contains("/copy/kept") && said.contains("/copy/deleted"), "{said}");
 }

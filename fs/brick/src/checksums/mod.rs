@@ -129,6 +129,11 @@ impl Checksums {
         note_wrong_size(&file, suspects) && (matches!(fop, Fop::Open { .. } | Fop::Inspect { .. }) || file.size_forbids(is_safe))
     }
 
+    /// The size of a file with any end that it has lost.
+    pub fn full_size(&mut self, store: &mut dyn Disk, gfid: Gfid) -> Option<u64> {
+        Some(self.file(store, gfid).ok()?.0.full_size())
+    }
+
     /// The recorded size of a file that has another one, unless it is a short chunk. The file is noted as damaged in any case.
     pub fn wrong_size(&mut self, store: &mut dyn Disk, gfid: Gfid) -> Option<u64> {
         let (file, suspects) = self.file(store, gfid).ok()?;

@@ -1,6 +1,7 @@
 //! Lists what has changed between two cuts, from the versions between them. The cost does not depend on what has not changed.
 
 use super::blocks::runs;
+use super::history::Live;
 use super::history::{History, Names, next_page};
 use super::job::Job;
 use super::map::BlockMap;
@@ -85,6 +86,9 @@ impl Diff<'_> {
         let (history, _lock) = (History { job: self.job, gfid }, self.job.lock_shared(gfid).await);
         let (mut blocks, mut floor) = (BTreeSet::new(), u64::MAX);
         i64::try_from(offset).map_err(|_| error(Errno::EINVAL))?;
+        if self.cuts.end == Cut::LIVE && history.live_since(self.cuts.start)? == Live::Replaced {
+            floor = 0;
+        }
         for (version, object) in history.records(self.cuts.clone()).await? {
             let mut map = BlockMap::open(self.job, version, object.attr.size).await?;
             blocks.extend(map.blocks_from(offset / BLOCK_BYTES, BLOCKS_MAX + 1).await?);

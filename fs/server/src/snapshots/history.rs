@@ -88,11 +88,12 @@ impl History<'_> {
             return job.confirm_absent(gfid).await.and(Err(error(Errno::ENOENT)));
         };
         // The core repairs such a file. If it cannot, the file must still be removable.
-        if attr.kind == FileKind::File
-            && job.view(|view| Ok(view.has_wrong_size(gfid)))?
-            && let Some((Reply::Attr(repaired), _)) = except(Errno::EIO, job.call(Fop::Open { gfid, flags: 0 }).await)?
-        {
-            attr = repaired;
+        if attr.kind == FileKind::File && job.view(|view| Ok(view.has_wrong_size(gfid)))? {
+            match except(Errno::EIO, job.call(Fop::Open { gfid, flags: 0 }).await)? {
+                Some((Reply::Attr(repaired), _)) => attr = repaired,
+                // A short chunk has its actual size, so a copy of it would pass for complete.
+                _ => attr.size = job.view(|view| Ok(view.full_size(gfid)))?.unwrap_or(attr.size),
+            }
         }
         let mut xattrs = job.view(|view| view.xattrs(gfid))?;
         let label =
@@ -108,6 +109,11 @@ impl History<'_> {
             _ => {}
         }
         Ok(Object { attr, label, parent, target, xattrs })
+    }
+
+    pub fn live_since(&self, cut: Cut) -> Res<Live> {
+        let label = except(Errno::ENOENT, self.job.view(|view| view.label(self.gfid)))?;
+        Ok(label.map_or(Live::Missing, |label| if label.born < cut { Live::Same } else { Live::Replaced }))
     }
 
     /// Whether a snapshot has an object that was in this state then.
@@ -217,12 +223,24 @@ pub(super) struct Content<'a> {
     versions: Vec<(Version, u64)>,
     /// Those of the first versions, as far as they were needed.
     maps: Vec<BlockMap<'a>>,
+    live: Live,
+}
+
+/// What has become of the file that a snapshot shows. A deleted one is still there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Live {
+    Same,
+    /// The disk has lost it.
+    Missing,
+    /// A restore or a round has since created it again. The new one has none of its blocks.
+    Replaced,
 }
 
 impl<'a> Content<'a> {
     pub async fn open(history: History<'a>, cut: Cut) -> Res<Self> {
-        let versions = history.records(cut..Cut::LIVE).await?.into_iter().map(|(version, object)| (version, object.attr.size));
-        Ok(Self { history, versions: versions.collect(), maps: Vec::new() })
+        let own = history.records(cut..Cut::LIVE).await?.into_iter().filter(|(_, object)| object.label.born < cut);
+        let versions = own.map(|(version, object)| (version, object.attr.size)).collect();
+        Ok(Self { history, versions, maps: Vec::new(), live: history.live_since(cut)? })
     }
 
     /// `range` lies within the size at the cut, and fits into one request.
@@ -262,6 +280,9 @@ impl<'a> Content<'a> {
             floor = floor.min(self.maps[index].floor);
         }
         for run in runs(&blocks, usize::MAX).filter_map(|run| clip(run, floor)) {
+            if self.live == Live::Replaced {
+                return Ok(None);
+            }
             let read = unless_lost(gfid, self.read_live(run.clone()).await);
             let Some(data) = except(Errno::ENOENT, read)?.ok_or(error(Errno::EIO))? else { return Ok(None) };
             parts.push((run.start, data));
@@ -293,6 +314,11 @@ impl<'a> Content<'a> {
         let (job, mut files) = (self.history.job, vec![self.history.gfid]);
         for (version, _) in &self.versions {
             files.extend(job.find(version.dir(), version.name(Part::Data)).await?);
+        }
+        // What the disk has lost is no hole. Reads repair it, or fail.
+        let is_damaged = job.view(|view| Ok(files.iter().any(|file| view.has_wrong_size(*file))))?;
+        if (is_damaged || self.live != Live::Same) && offset < size && matches!(whence, SEEK_DATA | SEEK_HOLE) {
+            return Ok(if whence == SEEK_DATA { offset } else { size });
         }
         while offset < size {
             let mut found = Vec::new();

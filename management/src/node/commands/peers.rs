@@ -1,6 +1,7 @@
 //! `peer probe`, `peer detach`, `peer replace` and `peer status`.
 
 use super::levels::check_new_member;
+use super::recover::check_other_copies;
 use super::replace::put_in_place;
 use super::secure::entrust;
 use super::successor::{find_peer, forget, inherit_rack, lost_at, quorum, remove_member, take_over};
@@ -231,6 +232,9 @@ pub async fn peer_replace(cx: &Context, keys: &Keys, old: &str, new: &str) -> Re
     let view = cx.cluster.read().await?;
     let lost = find_peer(cx, &view, old).await?.clone();
     ensure!(lost.id != cx.node, "{old} is localhost; ask another server (--server HOST)");
+    for brick in view.bricks.values().filter(|brick| brick.node == lost.id) {
+        check_other_copies(cx, &view, brick).await?;
+    }
     let probed = peer_probe(cx, keys, new).await?;
     let view = cx.cluster.read().await?;
     if !view.nodes.contains_key(&lost.id) {

@@ -4,8 +4,9 @@ use super::placement::REPLICA_MAX;
 use super::replace::replaced_bricks;
 use crate::geo::geo_key;
 use crate::names::{check_name, split_brick};
+use crate::node::context::exists;
 use crate::node::context::{Change, Context, Expect, PEER_ANSWER, find_node, unchanged};
-use crate::node::controllers::policy_copies::{Holder, NewerCopy};
+use crate::node::controllers::policy_copies::{Holder, NewerCopy, relabel};
 use crate::protocol::Ask;
 use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, brick_key, group_key, node_key};
 use crate::recovery::{Action, Examined, Found, Recovery, Report, plan};
@@ -54,6 +55,9 @@ pub async fn volume_recover(
     }
     if let Some(policies) = policies {
         policies.apply(cx, &recovery.volume).await.context("the quotas and schedules are not recovered yet; run the command again")?;
+    }
+    if !recovery.report.losses.is_empty() {
+        relabel(cx, &recovery.volume.id).await.context("the volume is recovered, but its quotas may miss files; run `volume check`")?;
     }
     recovery.report.applied = true;
     Ok(recovery.report)
@@ -157,12 +161,22 @@ async fn examine(cx: &Context, view: &ClusterView, node: NodeId, path: &str, rea
 /// The volume's bricks that can be examined. Fails if one is newer than the records, on which nothing may be moved or
 /// removed then.
 pub async fn examine_volume(cx: &Context, view: &ClusterView, volume: &VolumeRecord) -> Result<BTreeMap<BrickId, Examined>> {
+    examine_bricks(cx, view, volume.groups.iter().flatten()).await
+}
+
+/// Refuses to replace a brick while another of its group is newer than the records. New epochs would hide that.
+pub async fn check_other_copies(cx: &Context, view: &ClusterView, brick: &BrickRecord) -> Result<()> {
+    let group = exists(view, &brick.volume)?.groups.get(brick.group);
+    examine_bricks(cx, view, group.into_iter().flatten().filter(|id| **id != brick.id)).await.map(drop)
+}
+
+async fn examine_bricks(cx: &Context, view: &ClusterView, ids: impl Iterator<Item = &BrickId>) -> Result<BTreeMap<BrickId, Examined>> {
     let (mut disks, mut reachable) = (BTreeMap::new(), Reachable::new());
-    for brick in volume.groups.iter().flatten().filter_map(|id| view.bricks.get(id)) {
+    for brick in ids.filter_map(|id| view.bricks.get(id)) {
         let Ok(disk) = examine(cx, view, brick.node, &brick.path, &mut reachable).await else { continue };
         // The records may have moved on since `view` was read.
         let is_ahead = disk.is_ahead_of(brick, view) && disk.is_ahead_of(brick, &cx.cluster.read().await?);
-        ensure!(!is_ahead, "{brick} is newer than the store's records of it; first run: brickraft volume recover {}", volume.name);
+        ensure!(!is_ahead, "{brick} is newer than the store's records of it; first run: brickraft volume recover {}", brick.volume);
         disks.extend((disk.brick == brick.id).then_some((brick.id, disk)));
     }
     Ok(disks)

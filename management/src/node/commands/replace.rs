@@ -12,6 +12,7 @@
 use super::groups::{add_groups, drop_groups};
 use super::health::running_bricks;
 use super::placement::{REPLICA_MAX, check_placement, find_brick, find_bricks, place_bricks, release_bricks, take_directory};
+use super::recover::check_other_copies;
 use crate::node::context::{Change, Context, Expect, PEER_ANSWER, exists, is_refusal, unchanged};
 use crate::protocol::{Ask, Taken};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
@@ -182,6 +183,7 @@ pub async fn put_in_place(cx: &Context, old: &BrickRecord, mut new: BrickRecord,
 pub async fn replace_brick(cx: &Context, name: &str, old: &str, new: &str) -> Result<Value> {
     let view = cx.cluster.read().await?;
     let old = find_brick(cx, &view, exists(&view, name)?, old).await?;
+    check_other_copies(cx, &view, &old).await?;
     let mut new = place_bricks(cx, &view, name, &[new.to_owned()]).await?;
     let new = new.pop().context("no new brick given")?;
     put_in_place(cx, &old, new, true).await?;

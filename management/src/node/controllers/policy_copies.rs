@@ -175,7 +175,7 @@ impl Worker for PolicyCopier {
         let (Self(cx, settled), mut due) = (self, Vec::new());
         let view = cx.cluster.view();
         let mut before = std::mem::take(settled);
-        for volume in view.volumes.values().filter(|volume| cx.cluster.is_leader() && volume.status == VolumeStatus::Started) {
+        for volume in view.volumes.values().filter(|volume| cx.cluster.is_leader() && volume.status != VolumeStatus::Created) {
             let state = state_of(&view, volume);
             match before.remove(&volume.id) {
                 Some(known) if known == state => _ = settled.insert(volume.id.clone(), known),
@@ -229,6 +229,12 @@ async fn update(cx: &Context, id: &str, name: &str, (policies, holders, _): &Set
         None => false,
     };
     Ok(!join_all(holders.iter().zip(found).map(write)).await.contains(&false))
+}
+
+/// Has all trees labelled again, after a recovery from a copy that may be older than their projects.
+pub async fn relabel(cx: &Context, volume_id: &str) -> Result<()> {
+    let all = |projects: &Projects| Ok(projects.iter().map(|(id, project)| (id, Some(unlabelled(project)))).collect());
+    ProjectRecords::default().edit(cx, volume_id, all).await.map(drop)
 }
 
 /// A copy that is newer than the store's records.

@@ -80,6 +80,8 @@ fn link_all(target: &mut Target, links: &[Link], is_ordered: bool) -> Res<Vec<(F
             let base = match (fop, result) {
                 (_, Err(Errno::ENOENT)) => Err(earlier),
                 (_, Err(Errno::EEXIST)) => Err(Errno::EEXIST),
+                // A full disk refuses that even if the file is only retired, and a failover must get it back.
+                (Fop::Create { .. }, Err(Errno::ENOSPC)) => Err(Errno::ENOSPC),
                 (_, Err(e)) => return Err(name_error(link.name.0, &link.name.1, e)),
                 (Fop::Lookup { .. }, Ok(found)) if found.object() != Some(link.gfid) => Err(Errno::EEXIST),
                 (Fop::Link { .. }, Ok(Reply::Attr(attr))) if attr.nlink > 1 && !is_chunk(link.gfid) => Ok(None),

@@ -1,7 +1,7 @@
 //! Gives objects their chunks, content, reserved space and attributes, in that order.
 
 use super::attach::attach;
-use super::cursor::{Base, Fill};
+use super::cursor::{Base, Fill, Gap};
 use super::source::unreadable;
 use super::target::{Target, leave};
 use super::walk::{Names, Run};
@@ -22,7 +22,16 @@ const XATTR_RESERVED: &[u8] = b"trusted.brickraft-reserved";
 pub(super) type Item = (Fill, Object);
 
 /// Works on `batch` until the next checkpoint is due, and returns the rest to the cursor.
+///
+/// A restore or an undo keeps users out, so it must get past a file that has lost its end. A comparing round repairs such a file instead.
 pub(super) fn fill(run: &mut Run<'_>, batch: Vec<Fill>) -> Res {
+    run.target.unwritable = (run.plan.is_in_place && !run.plan.compares).then(BTreeSet::new);
+    let result = fill_batch(run, batch);
+    run.target.unwritable.take().into_iter().flatten().for_each(|gfid| run.cursor.add_gap(Gap { gfid, bytes: 0..u64::MAX }));
+    result
+}
+
+fn fill_batch(run: &mut Run<'_>, batch: Vec<Fill>) -> Res {
     let objects = run.source.describe(run.plan.to, &Vec::from_iter(batch.iter().map(|fill| fill.gfid)))?;
     let item = |(fill, object): (Fill, Option<Object>)| Ok((fill, object.ok_or_else(|| unreadable(fill.gfid, Errno::ENOENT))?));
     let mut items = batch.into_iter().zip(objects).map(item).collect::<Res<Vec<Item>>>()?;
@@ -99,15 +108,16 @@ fn remove_chunks(target: &mut Target, files: &[&Item]) -> Res {
 
 /// A change of the owner removes capabilities, so the extended attributes come last. Even a new object may have inherited some.
 fn set_attributes(target: &mut Target, items: &[&Item]) -> Res {
-    let set = |(fill, new): &&Item| {
+    let set = |(fill, new): &Item, with_size: bool| {
         let Attr { kind, mode, uid, gid, size, atime, mtime, .. } = new.attr;
-        let (mode, size) = ((kind != FileKind::Symlink).then_some(mode), (kind == FileKind::File).then_some(size));
+        let (mode, size) = ((kind != FileKind::Symlink).then_some(mode), (with_size && kind == FileKind::File).then_some(size));
         Fop::SetAttr {
             gfid: fill.gfid,
             set: SetAttr { mode, uid: Some(uid), gid: Some(gid), size, atime: Some(atime), mtime: Some(mtime) },
         }
     };
-    target.run(items.iter().map(set))?;
+    let replies = target.run_except(&[], items.iter().map(|item| set(item, true)))?;
+    target.run(items.iter().zip(replies).filter(|(_, reply)| reply.is_none()).map(|(item, _)| set(item, false)))?;
     let queries = |gfid| [Fop::ListXattr { gfid }, Fop::GetXattr { gfid, name: XATTR_LABEL.into() }];
     let replies = target.run_except(&[Errno::ENODATA], items.iter().flat_map(|(fill, _)| queries(fill.gfid)))?;
     let (data, mut changes) =

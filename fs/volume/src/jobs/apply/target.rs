@@ -8,6 +8,7 @@ use crate::jobs::maintenance::Maintenance;
 use crate::support::parallel::in_parallel;
 use brickraft_driver::{now, since, thread};
 use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::SetAttr;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec, if_any};
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::pipeline::{Pipeline, Request};
@@ -67,6 +68,14 @@ fn error((client, table): (&Maintenance, &BucketTable), fop: &Fop, e: Errno) -> 
     }
 }
 
+/// Whether the plan goes on after this error. Then it notes the file in [`Target::unwritable`].
+fn skips(unwritable: &mut Option<BTreeSet<Gfid>>, fop: &Fop, e: Errno) -> bool {
+    let (Fop::Write { gfid, .. } | Fop::Fallocate { gfid, .. } | Fop::SetAttr { gfid, set: SetAttr { size: Some(_), .. } }) = fop else {
+        return false;
+    };
+    unwritable.as_mut().filter(|_| e == Errno::EIO).map(|files| files.insert(*gfid)).is_some()
+}
+
 /// A gfid in the bucket that an operation is about.
 fn subject(fop: &Fop) -> Gfid {
     match fop.names().next() {
@@ -86,13 +95,23 @@ pub(super) struct Target {
     pub tag: Gfid,
     /// `None`: plans may change the whole volume.
     pub scope: Option<Arc<Scope>>,
+    /// The files whose data is so damaged that it cannot be changed. `None`: that is an error.
+    pub unwritable: Option<BTreeSet<Gfid>>,
     /// The primaries that were used since the last sync. Queries count too, since they may show unsynced work of an earlier applier.
     unsynced: BTreeMap<usize, Order>,
 }
 
 impl Target {
     pub fn new(client: Arc<Maintenance>) -> Self {
-        Self { client, table: BucketTable::single(), needs_pointers: false, tag: Gfid::FAR, scope: None, unsynced: BTreeMap::new() }
+        Self {
+            client,
+            table: BucketTable::single(),
+            needs_pointers: false,
+            tag: Gfid::FAR,
+            scope: None,
+            unwritable: None,
+            unsynced: BTreeMap::new(),
+        }
     }
 
     pub fn configure(&mut self, volume: &VolumeRecord, claim: &str) {
@@ -133,8 +152,8 @@ impl Target {
     }
 
     pub fn writer(&mut self) -> Writer<'_> {
-        let Self { client, table, unsynced, .. } = self;
-        Writer { client, table, unsynced, lanes: BTreeMap::new(), count: 0, done: Vec::new() }
+        let Self { client, table, unwritable, unsynced, .. } = self;
+        Writer { client, table, unwritable, unsynced, lanes: BTreeMap::new(), count: 0, done: Vec::new() }
     }
 
     /// Executes operations with their payloads, whatever becomes of the others. Successful ones on one object keep their order.
@@ -153,8 +172,10 @@ impl Target {
     /// The replies, with `None` for the errors in `expected`.
     pub fn run_except(&mut self, expected: &[Errno], all: impl IntoIterator<Item = Fop>) -> Res<Vec<Option<Reply>>> {
         let results = self.execute(all.into_iter().map(|fop| (fop, Bytes::new())));
-        let check = |(fop, result): (Fop, FopResult)| {
-            result.map(Some).or_else(|e| expected.contains(&e).then_some(None).ok_or_else(|| error((&self.client, &self.table), &fop, e)))
+        let check = |(fop, result): (Fop, FopResult)| match result {
+            Ok(reply) => Ok(Some(reply)),
+            Err(e) if expected.contains(&e) || skips(&mut self.unwritable, &fop, e) => Ok(None),
+            Err(e) => Err(error((&self.client, &self.table), &fop, e)),
         };
         results.into_iter().map(check).collect()
     }
@@ -203,6 +224,7 @@ type Done = (usize, Fop, FopResult);
 pub(super) struct Writer<'a> {
     client: &'a Maintenance,
     table: &'a BucketTable,
+    unwritable: &'a mut Option<BTreeSet<Gfid>>,
     unsynced: &'a mut BTreeMap<usize, Order>,
     lanes: BTreeMap<usize, Lane<'a>>,
     count: usize,
@@ -248,7 +270,10 @@ impl Writer<'_> {
 
     /// The first error among the results that have arrived.
     pub fn check(&mut self) -> Res {
-        self.done.drain(..).try_for_each(|(_, fop, result)| result.map(drop).map_err(|e| error((self.client, self.table), &fop, e)))
+        self.done.drain(..).try_for_each(|(_, fop, result)| match result {
+            Err(e) if !skips(self.unwritable, &fop, e) => Err(error((self.client, self.table), &fop, e)),
+            _ => Ok(()),
+        })
     }
 }
 

@@ -146,12 +146,20 @@ impl Attempt<'_> {
         self.assignment.call_with(async move |cx| policy_copies::save_now(&cx, &name).await)?;
         let job = &view.snapshot_jobs[&self.id];
         let snapshot = find(&view, &job.volume, &job.snapshot)?;
-        let ending = match job.kind {
+        let mut ending = match job.kind {
             JobKind::Restore if self.state == JobState::Forced => self.force_restore(applier, &view, job, snapshot)?,
             JobKind::Restore => self.restore(applier, &view, job, snapshot)?,
             _ if job.creates_volume() => self.clone_volume(applier, &view, job, snapshot)?,
             _ => self.clone_directory(applier, job, snapshot)?,
         };
+        if ending.0 == JobState::Done {
+            let (volume, top) = (job.volume.clone(), snapshot.path.clone());
+            let lost = self.assignment.call_with(async move |cx| super::lost_names::below(&cx, &volume, &top).await)?;
+            let error =
+                (!lost.is_empty()).then(|| format!("these have damaged names or attributes, so files may be missing: {}", lost.join(", ")));
+            ending.1 = ending.1.into_iter().chain(error).reduce(|first, second| format!("{first}; {second}"));
+            self.damaged.extend(lost);
+        }
         self.update(|view, mut job, transaction| {
             job.damaged.clone_from(&self.damaged);
             transaction.finish(view, job, ending.clone());

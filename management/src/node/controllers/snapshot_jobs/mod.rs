@@ -1,6 +1,7 @@
 //! The store's leader runs each restore and clone on a thread (`attempt`). A new leader continues from the job's stored cursor.
 
 mod attempt;
+mod lost_names;
 
 use super::snapshots::{find, put};
 use super::threads::{Threads, assign};

@@ -125,7 +125,9 @@ impl Coordinator {
     fn is_due(&self, view: &ClusterView, volume: &VolumeRecord) -> bool {
         let is_settled = |state: &Rc<VolumeState>| match (&*state.settled.borrow(), view.snapshots.get(&volume.id)) {
             (Some((before, known)), Some(snapshots)) => known == snapshots && *before == primaries(view, volume),
-            (settled, _) => settled.is_some() && self.has_seeded(volume),
+            // A recovery can choose a brick that has snapshots.
+            (Some((before, _)), None) => *before == primaries(view, volume) && self.has_seeded(volume),
+            (None, _) => false,
         };
         volume.status == VolumeStatus::Started
             && volume.format_level() >= FormatLevel::V4

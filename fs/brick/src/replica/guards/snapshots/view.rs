@@ -180,6 +180,11 @@ impl SnapshotView<'_> {
         self.cx.checksums.has_wrong_size(&mut self.cx.store, gfid, &Fop::Open { gfid, flags: 0 })
     }
 
+    /// The size of a file with any end that it has lost.
+    pub fn full_size(&mut self, gfid: Gfid) -> Option<u64> {
+        self.cx.checksums.full_size(&mut self.cx.store, gfid)
+    }
+
     /// Whether a version may record a file's unreadable pages as lost: it has bad blocks that no member of the group can supply.
     /// Programs below format level 5 would ignore that record.
     #[must_use]
