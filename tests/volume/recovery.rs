@@ -362,6 +362,20 @@ fn a_restore_that_the_store_has_lost_track_of_is_reported_and_not_continued() {
 }
 
 #[test]
+fn a_replaced_brick_leads_an_old_store_to_its_successor() {
+    let mut site = Site::with_volume();
+    let members = site.save_snapshot();
+    site.sh(2, "brickraft volume replace-brick rep h1:/srv/brick h3:/srv/brick commit force && brickraft volume heal rep --wait");
+    site.write("later");
+    site.kill(&ALL);
+    site.lose_disk(1, true);
+    site.restore_snapshot(&members);
+    let plan = site.sh(2, "timeout 60 sh -c 'until brickraft volume recover rep force; do sleep 1; done'");
+    assert!(plan.lines().any(|line| line.starts_with("h3:/srv/brick") && line.contains("source")), "{plan}");
+    site.has("first later");
+}
+
+#[test]
 fn an_old_copy_never_overwrites_a_newer_one() {
     let mut site = Site::with_volume();
     site.restore_old_brick("second");

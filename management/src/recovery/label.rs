@@ -36,6 +36,20 @@ impl Label {
         Some(Self { written: 0, volume, bricks, servers })
     }
 
+    /// The last label of a brick that has left its volume. It also names the present bricks, which an old store does not know.
+    pub(crate) fn with_successors(mut self, view: &ClusterView) -> Option<Self> {
+        let present = Self::of(&self.volume.name, view).filter(|present| present.volume.id == self.volume.id)?;
+        let bricks = Vec::from_iter(present.bricks.into_iter().filter(|new| self.bricks.iter().all(|old| old.id != new.id)));
+        let servers = Vec::from_iter(present.servers.into_iter().filter(|new| self.servers.iter().all(|old| old.id != new.id)));
+        self.bricks.extend(bricks);
+        self.servers.extend(servers);
+        self.has_successors().then_some(self)
+    }
+
+    pub(super) fn has_successors(&self) -> bool {
+        self.bricks.len() > self.volume.groups.iter().map(Vec::len).sum()
+    }
+
     /// `None` if there is none or it cannot be read; the running brick then writes a new one.
     pub(crate) fn read(brick: &Path) -> Option<Self> {
         let label: Self = serde_json::from_slice(&std::fs::read(file(brick)).ok()?).ok()?;

@@ -91,6 +91,8 @@ impl Examined {
         // Within one term only an in-sync brick's gate is evidence: others may have missed later moves.
         let moved_in = |gate: &Gate| config.in_sync.contains(&self.brick) && placement::opens_foreign(gate, record.group, &volume.buckets);
         self.epoch > config.epoch
+            // It was replaced in that epoch. A recovery that returns to it begins a later one.
+            || (self.epoch == config.epoch && self.label.as_ref().is_some_and(Label::has_successors))
             || self.label.as_ref().is_some_and(|label| label.volume.buckets.version > volume.buckets.version)
             || self.gate().is_some_and(|gate| gate.term > term || (gate.term == term && moved_in(&gate)))
     }

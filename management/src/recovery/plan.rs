@@ -159,7 +159,9 @@ impl<'a> Evidence<'a> {
         let mut labels: Vec<_> = self.disks.iter().filter_map(|(_, disk)| Some((disk.label.as_ref()?, *disk))).collect();
         // A brick that runs under restored records has put them into its label again, with a new date.
         let is_unspoiled = |disk: &Examined| self.is_ahead(disk) || !self.view.bricks.contains_key(&disk.brick);
-        labels.sort_by_cached_key(|(label, disk)| std::cmp::Reverse((label.volume.buckets.version, is_unspoiled(disk), label.written)));
+        labels.sort_by_cached_key(|(label, disk)| {
+            std::cmp::Reverse((label.volume.buckets.version, is_unspoiled(disk), !label.has_successors(), label.written))
+        });
         labels.into_iter().map(|(label, _)| label).collect()
     }
 

@@ -121,6 +121,9 @@ impl Bricks {
             if !view.bricks.contains_key(&id) {
                 let disks = self.env.disks.disks.clone();
                 drop(task::blocking(move || disks.forget(id)));
+                if let Some(record) = before.bricks.get(&id).filter(|record| view.volumes.contains_key(&record.volume)) {
+                    task::spawn(ahead::name_successors(self.env.disks.clone(), record.clone(), self.cluster.view()));
+                }
             }
         }
         for record in view.bricks.values().filter(is_here) {
