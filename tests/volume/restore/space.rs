@@ -98,3 +98,22 @@ fn a_rebalance_does_not_duplicate_the_files_of_a_snapshot() {
     all.assert_at(photos);
     old.assert_at(&mnt.join(".snaps/s/photos"));
 }
+
+/// The undo of a round does the same, so a failover depends on it.
+#[test]
+fn a_deleted_file_is_restored_when_most_of_the_reserve_is_gone() {
+    let (lab, mnt) = small_volume();
+    let (host, disk) = (&lab.hosts[0], &lab.hosts[0].path(lab.hosts[0].brick("")));
+    sh(&mnt, "yes | head -c 8M > image; sync image");
+    snapshot(host, "create s v no-timestamp");
+    let state = State::of(&mnt);
+    sh(&mnt, "rm image; sync .");
+    let free = rustix::fs::statvfs(disk).map(|disk| disk.f_bavail * disk.f_frsize).expect("statvfs");
+    sh(disk, &format!("fallocate -l {} neighbour", free - (600 << 10)));
+    // The brick learns how full its disk is from a write that it refuses.
+    write_durably(&mnt.join("large"), &vec![1; 64 << 20]).expect_err("the disk is full");
+    sh(&mnt, "rm -f large; sync .");
+    snapshot(host, "restore s --no-wait");
+    wait_for("the restore has ended", HEAL, || (snapshot(host, "jobs v")[0]["state"] == "done").then_some(()));
+    state.assert_at(&host.mount("h1", "v", "mnt2"));
+}
