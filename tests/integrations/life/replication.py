@@ -9,6 +9,7 @@ from typing import Any
 
 import advice
 import judge
+from cluster import Failure
 from judge import compare, eventually, require
 from life import Life, step
 from model import copy
@@ -51,8 +52,14 @@ def reconnect(life: Life) -> None:
     """After one side has got another store. Its credentials are new, and its session may be gone or outdated."""
     found = [session(site) for site in life.sites()]
     if [it and it["role"] for it in found] == ["source", "target"]:
-        for site in life.sites():
-            life.connect(site)
+        try:
+            for site in life.sites():
+                life.connect(site)
+        except Failure as failure:
+            if "is not the volume with which the session was created" not in str(failure):
+                raise
+            print("      a new session, since the other volume was created again after the backup")
+            create_session(life)
     else:
         print(f"      a new session, after {[it and it['role'] for it in found]}")
         create_session(life)
