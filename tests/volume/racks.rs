@@ -49,7 +49,8 @@ fn spares_replace_a_disk_and_a_server_but_not_a_rack() {
 
     let frozen = Frozen::new(&lab.hosts[0]);
     whole(h3, &[&b2, &b5]);
-    status_says(h3, &format!("The spare {b3} could not be used"));
+    // It was tried only if its server's check had not found the loss by then.
+    status_says(h3, &format!("The spare {b3} is not ready"));
     drop(frozen);
     lab.hosts[4].kill();
     whole(&lab.hosts[2], &[&b2, &b6]);
