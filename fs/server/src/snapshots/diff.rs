@@ -1,8 +1,7 @@
 //! Lists what has changed between two cuts, from the versions between them. The cost does not depend on what has not changed.
 
 use super::blocks::runs;
-use super::history::Live;
-use super::history::{History, Names, next_page};
+use super::history::{History, Live, Names, next_page};
 use super::job::Job;
 use super::map::BlockMap;
 use super::{Res, error, except};

@@ -111,6 +111,7 @@ impl History<'_> {
         Ok(Object { attr, label, parent, target, xattrs })
     }
 
+    /// Whether the live object is the one that existed at `cut`.
     pub fn live_since(&self, cut: Cut) -> Res<Live> {
         let label = except(Errno::ENOENT, self.job.view(|view| view.label(self.gfid)))?;
         Ok(label.map_or(Live::Missing, |label| if label.born < cut { Live::Same } else { Live::Replaced }))
@@ -170,11 +171,11 @@ impl<'a> Names<'a> {
                 None => _ = job.server.snapshot_view(|view| view.learn_names(version.dir())),
             }
         }
-        let label = except(Errno::ENOENT, job.view(|view| view.label(gfid)))?;
-        if label.is_none() {
-            job.confirm_absent(gfid).await?;
+        match history.live_since(cut)? {
+            Live::Same => sources.push((Cut::LIVE, gfid)),
+            Live::Missing => job.confirm_absent(gfid).await?,
+            Live::Replaced => {}
         }
-        sources.extend(label.filter(|label| label.born < cut).map(|_| (Cut::LIVE, gfid)));
         Ok(Self { job, sources })
     }
 
@@ -226,13 +227,13 @@ pub(super) struct Content<'a> {
     live: Live,
 }
 
-/// What has become of the file that a snapshot shows. A deleted one is still there.
+/// What has become of an object that a snapshot shows. A deleted file is retired, so it counts as the same.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Live {
     Same,
-    /// The disk has lost it.
+    /// A directory was removed, or the disk has lost the object.
     Missing,
-    /// A restore or a round has since created it again. The new one has none of its blocks.
+    /// A restore or a round has since created it again. The new one has none of its blocks or names.
     Replaced,
 }
 

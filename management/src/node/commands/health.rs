@@ -5,8 +5,8 @@ use crate::node::security::who_may_mount;
 use crate::profile::{BrickProfile, Profile, What};
 use crate::protocol::{Ask, BrickDetail, BrickStatus, ClientStatus, HealReport, RunningBrick, VolumeStatusReport};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
-use anyhow::{Context as _, Result, ensure};
-use brickraft_brick::replica::{AdminRequest, BrickId, GroupInfo, SCRUB_REFUSED};
+use anyhow::{Result, ensure};
+use brickraft_brick::replica::{AdminRequest, BrickId, SCRUB_REFUSED};
 use brickraft_driver::{now, since, task};
 use brickraft_volume::check::{Check, Findings};
 use std::collections::BTreeMap;
@@ -77,11 +77,8 @@ pub async fn ask_primaries(cx: &Context, name: &str, request: AdminRequest) -> R
     let volume = started(&view, name)?;
     let (mut groups, asked) = (Vec::new(), now());
     for g in volume.group_numbers() {
-        let config = view.group(name, g).context("the record of a replica group is missing")?;
-        let brick = view.bricks.get(&config.primary).context("the group's primary is not known")?;
         groups.push(loop {
-            let ask = Ask::BrickAdmin { brick: brick.id, request };
-            let info: GroupInfo = cx.ask_node(&view, brick.node, ask, PEER_ANSWER).await.with_context(|| format!("{brick} (primary)"))?;
+            let info = cx.ask_primary(&view, name, g, request).await?;
             if info.damage.iter().all(|line| line != SCRUB_REFUSED) || since(asked) >= SCRUB_START {
                 break info;
             }

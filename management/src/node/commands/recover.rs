@@ -4,9 +4,9 @@ use super::placement::REPLICA_MAX;
 use super::replace::replaced_bricks;
 use crate::geo::geo_key;
 use crate::names::{check_name, split_brick};
-use crate::node::context::exists;
-use crate::node::context::{Change, Context, Expect, PEER_ANSWER, find_node, unchanged};
-use crate::node::controllers::policy_copies::{Holder, NewerCopy, relabel};
+use crate::node::context::{Change, Context, Expect, PEER_ANSWER, exists, find_node, unchanged};
+use crate::node::controllers::policy_copies::{Holder, NewerCopy};
+use crate::node::controllers::projects::records::ProjectRecords;
 use crate::protocol::Ask;
 use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, brick_key, group_key, node_key};
 use crate::recovery::{Action, Examined, Found, Recovery, Report, plan};
@@ -14,6 +14,7 @@ use crate::survey::plain;
 use anyhow::{Context as _, Result, bail, ensure};
 use brickraft_brick::replica::BrickId;
 use brickraft_engine::types::NodeId;
+use brickraft_vocabulary::project::Projects;
 use brickraft_volume::record::GROUPS_MAX;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -57,7 +58,10 @@ pub async fn volume_recover(
         policies.apply(cx, &recovery.volume).await.context("the quotas and schedules are not recovered yet; run the command again")?;
     }
     if !recovery.report.losses.is_empty() {
-        relabel(cx, &recovery.volume.id).await.context("the volume is recovered, but its quotas may miss files; run `volume check`")?;
+        // The chosen copy may be older than the projects.
+        let all = |projects: &Projects| projects.iter().map(|(_, project)| project.clone()).collect();
+        let relabelled = ProjectRecords::default().relabel(cx, &recovery.volume.id, all).await;
+        relabelled.context("the volume is recovered, but its quotas may miss files; run `volume check`")?;
     }
     recovery.report.applied = true;
     Ok(recovery.report)

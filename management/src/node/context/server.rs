@@ -8,10 +8,9 @@ use super::url::Url;
 use crate::protocol::{Ask, AskError, Whoami, answer_within, decode};
 use crate::records::{ClusterView, NodeRecord};
 use anyhow::{Context as _, Result};
-use brickraft_brick::replica::BrickId;
+use brickraft_brick::replica::{AdminRequest, BrickId, GroupInfo};
 use brickraft_driver::LocalFuture;
-use brickraft_engine::kv::types::Keyspace;
-use brickraft_engine::kv::types::RangeRequest;
+use brickraft_engine::kv::types::{Keyspace, RangeRequest};
 use brickraft_engine::types::NodeId;
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -110,6 +109,14 @@ impl Context {
         }
         let address = view.nodes.get(&node).map(|n| n.address.clone()).with_context(|| format!("unknown server {:016x}", node.0))?;
         Ok(self.ask(&address, &ask, timeout).await?)
+    }
+
+    /// Sends an administrative request to the primary of a volume's replica group.
+    pub async fn ask_primary(&self, view: &ClusterView, volume: &str, group: usize, request: AdminRequest) -> Result<GroupInfo> {
+        let config = view.group(volume, group).context("the record of a replica group is missing")?;
+        let brick = view.bricks.get(&config.primary).context("the group's primary is not known")?;
+        let ask = Ask::BrickAdmin { brick: brick.id, request };
+        self.ask_node(view, brick.node, ask, PEER_ANSWER).await.with_context(|| format!("{brick} (primary)"))
     }
 
     /// Sends a request that is not an [`Ask`] to a server, which may be this one.

@@ -4,7 +4,7 @@
 //! The store's leader gives each state a *generation*, records that in the store, and only then writes the copies. So a brick with a higher
 //! generation shows that the store was restored from a backup. Such a brick stays offline, and `status` asks for a recovery.
 
-use super::projects::records::{Edits, ProjectRecords};
+use super::projects::records::{Edits, ProjectRecords, unlabelled};
 use super::schedules::cron::Cron;
 use super::snapshot_jobs::has_claim;
 use crate::geo::{self, geo_key};
@@ -83,12 +83,6 @@ impl Policies {
 
 fn without_runs(schedule: &Schedule) -> Schedule {
     Schedule { last: None, next: 0, error: None, ..schedule.clone() }
-}
-
-/// Objects that were created under other records may have other labels.
-fn unlabelled(project: &Project) -> Project {
-    let is_labelled = project.phase == Phase::Ready && ProjectId::of(project.dir) != ProjectId::ROOT;
-    Project { phase: if is_labelled { Phase::Labelling } else { project.phase }, ..project.clone() }
 }
 
 impl Version {
@@ -229,12 +223,6 @@ async fn update(cx: &Context, id: &str, name: &str, (policies, holders, _): &Set
         None => false,
     };
     Ok(!join_all(holders.iter().zip(found).map(write)).await.contains(&false))
-}
-
-/// Has all trees labelled again, after a recovery from a copy that may be older than their projects.
-pub async fn relabel(cx: &Context, volume_id: &str) -> Result<()> {
-    let all = |projects: &Projects| Ok(projects.iter().map(|(id, project)| (id, Some(unlabelled(project)))).collect());
-    ProjectRecords::default().edit(cx, volume_id, all).await.map(drop)
 }
 
 /// A copy that is newer than the store's records.

@@ -32,6 +32,12 @@ pub enum Absence {
     Removed,
 }
 
+/// The record of a project whose objects may have other labels. The root has none.
+pub fn unlabelled(project: &Project) -> Project {
+    let is_labelled = project.phase == Phase::Ready && ProjectId::of(project.dir) != ProjectId::ROOT;
+    Project { phase: if is_labelled { Phase::Labelling } else { project.phase }, ..project.clone() }
+}
+
 /// The record is dissolved rather than deleted, because open files may still have its label.
 pub fn of_removed_directory(old: &Project) -> Project {
     Project { is_displaced: true, bytes: None, objects: None, ..old.clone() }
@@ -140,6 +146,12 @@ impl ProjectRecords {
             })
         };
         join_all(ids.chunks(ids.len().div_ceil(JOBS_MAX).max(1)).map(check)).await.into_iter().flatten().flatten().collect()
+    }
+
+    /// Stores the projects that `select` returns, and has their trees labelled again.
+    pub async fn relabel(&self, cx: &Context, volume_id: &str, select: impl Fn(&Projects) -> Vec<Project>) -> Result<()> {
+        let plan = |all: &Projects| Ok(select(all).iter().map(|project| (ProjectId::of(project.dir), Some(unlabelled(project)))).collect());
+        self.edit(cx, volume_id, plan).await
     }
 
     /// Commits what `plan` returns, in order. It is asked again until the records are as it wants them.

@@ -19,7 +19,7 @@ use brickraft_driver::{now, since, thread};
 use brickraft_engine::kv::types::RangeRequest;
 use brickraft_vocabulary::fop::{Errno, if_any};
 use brickraft_vocabulary::leases::MARGIN;
-use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects, split_source};
+use brickraft_vocabulary::project::{Project, ProjectId, Projects, split_source};
 use brickraft_vocabulary::snapshot::query::{Answer, Query};
 use brickraft_volume::apply::{Applier, ApplyError, Cursor, Observer, Plan, Source, WHOLE_VOLUME};
 use brickraft_volume::maintenance::Maintenance;
@@ -335,13 +335,8 @@ impl Attempt<'_> {
 
     /// The last step: has the trees of these projects labelled again, since the applier's labels may be from before they existed.
     fn label(&self, job: &Job, projects: impl Fn(&Projects) -> Vec<Project> + Send + 'static) -> Result<()> {
-        let (volume_id, edit) = (job.target_id.clone(), |old: Project| match ProjectId::of(old.dir) {
-            id if id == ProjectId::ROOT || old.phase != Phase::Ready => (id, Some(old)),
-            id => (id, Some(Project { phase: Phase::Labelling, ..old })),
-        });
-        self.assignment.call_with(async move |cx| {
-            ProjectRecords::default().edit(&cx, &volume_id, |all| Ok(projects(all).into_iter().map(edit).collect())).await
-        })?;
+        let volume_id = job.target_id.clone();
+        self.assignment.call_with(async move |cx| ProjectRecords::default().relabel(&cx, &volume_id, projects).await)?;
         Ok(())
     }
 }
