@@ -485,6 +485,9 @@ fn quotas_return_with_a_snapshot_and_later_ones_can_be_set_again() {
     let members = site.save_snapshot();
     site.sh(2, "brickraft volume quota rep limit-usage /late 1MB");
     assert_eq!(["early/a", "late/a"].map(|path| write(&site, path)), [Ok(()); 2]);
+    // As on bricks of 0.4.0. Otherwise the later quota returns too, if it was copied in time.
+    site.kill(&ALL);
+    (0..2).for_each(|host| drop(site.sh(host, "rm -f /srv/brick/.brickraft/policies")));
     site.restore_snapshot(&members);
     site.sh(2, "brickraft --mode script volume recover rep");
     site.says("WELL");
