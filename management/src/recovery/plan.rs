@@ -122,7 +122,9 @@ impl<'a> Evidence<'a> {
             if Some(&disk.volume) != id || other_name.is_some() {
                 let other = other_name.map_or_else(|| format!("another volume (id {})", disk.volume), |other| format!("volume {other}"));
                 let is_namesake = other_name.is_none() && disk.label.is_some() && view.volumes.contains_key(name);
-                let advice = format!("; if that has taken the name since, stop and delete the store's {name} first, which keeps its files");
+                let advice = format!(
+                    "; if {name} was deleted and created again after the backup, stop and delete the old {name} first. Its files stay on disk"
+                );
                 ensure!(
                     at.expected.is_some(),
                     "{} is a brick of {other}, not of {name}{}",

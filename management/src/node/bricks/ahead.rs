@@ -1,4 +1,4 @@
-//! A brick that has seen later records than the store has does not serve: the older ones would let in, expire or overwrite too much.
+//! A brick that has seen later records than the store has does not serve: stale ones could admit rejected hosts, or destroy data.
 
 use crate::node::context::policy_version::generation_on;
 use crate::node::context::{DiskCalls, Disks};
@@ -33,6 +33,6 @@ pub(super) async fn name_successors(disks: DiskCalls, BrickRecord { id, path, ..
         label.map_or(Ok(()), |label| disks.write_label(path, &label))
     };
     if let Err(e) = disks.change(Path::new(&path), note).await {
-        tracing::warn!(path, "cannot note which bricks have replaced this one: {e:#}");
+        tracing::warn!(path, "cannot record the successors of a replaced brick: {e:#}");
     }
 }

@@ -80,7 +80,7 @@ fn link_all(target: &mut Target, links: &[Link], is_ordered: bool) -> Res<Vec<(F
             let base = match (fop, result) {
                 (_, Err(Errno::ENOENT)) => Err(earlier),
                 (_, Err(Errno::EEXIST)) => Err(Errno::EEXIST),
-                // A full disk refuses that even if the file is only retired, and a failover must get it back.
+                // A full disk refuses the create, but a retired file can still be revived. A failover depends on that.
                 (Fop::Create { .. }, Err(Errno::ENOSPC)) => Err(Errno::ENOSPC),
                 (_, Err(e)) => return Err(name_error(link.name.0, &link.name.1, e)),
                 (Fop::Lookup { .. }, Ok(found)) if found.object() != Some(link.gfid) => Err(Errno::EEXIST),

@@ -156,7 +156,7 @@ impl Attempt<'_> {
             let (volume, top) = (job.volume.clone(), snapshot.path.clone());
             let lost = self.assignment.call_with(async move |cx| super::lost_names::below(&cx, &volume, &top).await)?;
             let error =
-                (!lost.is_empty()).then(|| format!("these have damaged names or attributes, so files may be missing: {}", lost.join(", ")));
+                (!lost.is_empty()).then(|| format!("these paths have damaged metadata, so files may be missing: {}", lost.join(", ")));
             ending.1 = ending.1.into_iter().chain(error).reduce(|first, second| format!("{first}; {second}"));
             self.damaged.extend(lost);
         }
