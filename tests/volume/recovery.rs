@@ -307,6 +307,7 @@ fn quotas_and_schedules_come_back_from_the_bricks() {
         site.sh(2, &format!("cp {snapshot} next.db && mv next.db store.db"));
         site.restore_snapshot(&members);
         site.says("newer than the store's records");
+        site.refused("brickraft --mode=script volume add-brick rep replica 3 h3:/srv/brick force", "is newer than the store's records");
         assert!(site.follow("An old snapshot").contains("2 quotas, 1 snapshot schedules"));
         check(&site);
     }
@@ -372,6 +373,31 @@ fn a_replaced_brick_leads_an_old_store_to_its_successor() {
     site.restore_snapshot(&members);
     let plan = site.sh(2, "timeout 60 sh -c 'until brickraft volume recover rep force; do sleep 1; done'");
     assert!(plan.lines().any(|line| line.starts_with("h3:/srv/brick") && line.contains("source")), "{plan}");
+    site.has("first later");
+}
+
+#[test]
+fn no_command_changes_a_group_whose_brick_is_newer_than_the_store() {
+    let mut site = Site::with_volume();
+    let members = site.save_snapshot();
+    // By the old store h2's brick is in sync, and nothing on it says otherwise.
+    site.kill(&[1]);
+    site.write("later");
+    site.restore_snapshot(&members);
+    site.says("newer than the store's records");
+    for command in [
+        "reset-brick rep h1:/srv/brick start",
+        "reset-brick rep h1:/srv/brick commit force",
+        "reset-brick rep h2:/srv/brick commit force",
+        "replace-brick rep h1:/srv/brick h3:/srv/brick commit force",
+        "replace-brick rep h2:/srv/brick h3:/srv/brick commit force",
+        "remove-brick rep replica 1 h1:/srv/brick force",
+        "remove-brick rep replica 1 h2:/srv/brick force",
+        "add-brick rep replica 3 h3:/srv/brick force",
+    ] {
+        site.refused(&format!("brickraft --mode=script volume {command}"), "h1:/srv/brick is newer than the store's records");
+    }
+    site.follow("An old snapshot");
     site.has("first later");
 }
 

@@ -1,9 +1,11 @@
 //! `volume recover`: finds and examines a volume's bricks, and commits what [`crate::recovery`] makes of them.
 
+use super::health::running_bricks;
 use super::placement::REPLICA_MAX;
 use super::replace::replaced_bricks;
 use crate::geo::geo_key;
 use crate::names::{check_name, split_brick};
+use crate::node::bricks::AHEAD;
 use crate::node::context::{Change, Context, Expect, PEER_ANSWER, exists, find_node, unchanged};
 use crate::node::controllers::policy_copies::{Holder, NewerCopy};
 use crate::node::controllers::projects::records::ProjectRecords;
@@ -174,16 +176,40 @@ pub async fn check_other_copies(cx: &Context, view: &ClusterView, brick: &BrickR
     examine_bricks(cx, view, group.into_iter().flatten().filter(|id| **id != brick.id)).await.map(drop)
 }
 
+/// Refuses to take bricks out of their groups while any copy there is newer than the records: an older one would become the source.
+/// The disks of those that leave are not read, since they may hang.
+pub async fn check_removal(cx: &Context, view: &ClusterView, volume: &VolumeRecord, leaving: &[BrickId]) -> Result<()> {
+    let groups = volume.groups.iter().filter(|group| group.iter().any(|id| leaving.contains(id)));
+    examine_bricks(cx, view, groups.flatten().filter(|id| !leaving.contains(id))).await?;
+    check_none_waits(cx, view, leaving.to_vec()).await
+}
+
 async fn examine_bricks(cx: &Context, view: &ClusterView, ids: impl Iterator<Item = &BrickId>) -> Result<BTreeMap<BrickId, Examined>> {
     let (mut disks, mut reachable) = (BTreeMap::new(), Reachable::new());
     for brick in ids.filter_map(|id| view.bricks.get(id)) {
         let Ok(disk) = examine(cx, view, brick.node, &brick.path, &mut reachable).await else { continue };
         // The records may have moved on since `view` was read.
         let is_ahead = disk.is_ahead_of(brick, view) && disk.is_ahead_of(brick, &cx.cluster.read().await?);
-        ensure!(!is_ahead, "{brick} is newer than the store's records of it; first run: brickraft volume recover {}", brick.volume);
+        ensure!(!is_ahead, newer_than_records(brick));
         disks.extend((disk.brick == brick.id).then_some((brick.id, disk)));
     }
+    // `Examined` lacks the generation of a brick's settings.
+    check_none_waits(cx, view, disks.keys().copied().collect()).await?;
     Ok(disks)
+}
+
+/// Fails if its server keeps one of these bricks offline because it is newer than the records.
+async fn check_none_waits(cx: &Context, view: &ClusterView, ids: Vec<BrickId>) -> Result<()> {
+    let running = running_bricks(cx, view, ids.clone()).await;
+    let waits = |id: &&BrickId| running.get(id).is_some_and(|brick| brick.error.as_deref() == Some(AHEAD));
+    match ids.iter().filter(waits).find_map(|id| view.bricks.get(id)) {
+        Some(brick) => bail!(newer_than_records(brick)),
+        None => Ok(()),
+    }
+}
+
+fn newer_than_records(brick: &BrickRecord) -> String {
+    format!("{brick} is newer than the store's records of it; first run: brickraft volume recover {}", brick.volume)
 }
 
 async fn commit_recovery(cx: &Context, view: &ClusterView, recovery: &Recovery) -> Result<bool> {

@@ -4,6 +4,7 @@
 //! follow it. A brick that came is out of sync, and is healed as any that returns.
 //!
 //! - **The last brick in sync never leaves**, and one that stays must be up.
+//! - **No command changes a group while one of its bricks is newer than the records.** `volume recover` comes first.
 //! - **A primary steps down before it leaves**, as at its server's stop: it could answer reads for a moment longer. A dead one
 //!   loses its place by its lease. A secondary answers nobody, so the transaction alone takes it out.
 //! - **A brick that comes has an id of its own**, so that late messages of the old one are ignored. An exception is the
@@ -12,7 +13,7 @@
 use super::groups::{add_groups, drop_groups};
 use super::health::running_bricks;
 use super::placement::{REPLICA_MAX, check_placement, find_brick, find_bricks, place_bricks, release_bricks, take_directory};
-use super::recover::check_other_copies;
+use super::recover::{check_removal, examine_volume};
 use crate::node::context::{Change, Context, Expect, PEER_ANSWER, exists, is_refusal, unchanged};
 use crate::protocol::{Ask, Taken};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
@@ -182,8 +183,9 @@ pub async fn put_in_place(cx: &Context, old: &BrickRecord, mut new: BrickRecord,
 
 pub async fn replace_brick(cx: &Context, name: &str, old: &str, new: &str) -> Result<Value> {
     let view = cx.cluster.read().await?;
-    let old = find_brick(cx, &view, exists(&view, name)?, old).await?;
-    check_other_copies(cx, &view, &old).await?;
+    let volume = exists(&view, name)?;
+    let old = find_brick(cx, &view, volume, old).await?;
+    check_removal(cx, &view, volume, &[old.id]).await?;
     let mut new = place_bricks(cx, &view, name, &[new.to_owned()]).await?;
     let new = new.pop().context("no new brick given")?;
     put_in_place(cx, &old, new, true).await?;
@@ -195,6 +197,7 @@ pub async fn reset_brick(cx: &Context, name: &str, brick: &str, start: bool) -> 
     let view = cx.cluster.read().await?;
     let volume = exists(&view, name)?;
     let brick = find_brick(cx, &view, volume, brick).await?;
+    check_removal(cx, &view, volume, &[brick.id]).await?;
     let change = |reset| [BrickRecord { reset, ..brick.clone() }];
     if !brick.reset {
         regroup(cx, &Regroup { volume: name, gone: &[brick.id], come: &change(true), last: false }).await?;
@@ -228,6 +231,7 @@ pub async fn add_brick(cx: &Context, name: &str, replica: Option<usize>, bricks:
         have * groups,
         bricks.len()
     );
+    examine_volume(cx, &view, volume).await?;
     let mut come = place_bricks(cx, &view, name, bricks).await?;
     come.iter_mut().enumerate().for_each(|(at, brick)| brick.group = numbers[at / each]);
     let all: Vec<BrickRecord> = view.bricks.values().filter(|b| b.volume == name).chain(&come).cloned().collect();
@@ -275,6 +279,7 @@ pub async fn remove_brick(cx: &Context, name: &str, replica: Option<usize>, bric
     let said = format!("removing these bricks leaves {left} of {have} copies; specify `replica {left}` to confirm");
     ensure!(replica == Some(left), "{}", replica.map_or_else(|| said.clone(), |n| format!("replica {n} is wrong: {said}")));
     let gone: Vec<BrickId> = gone.into_iter().collect();
+    check_removal(cx, &view, volume, &gone).await?;
     regroup(cx, &Regroup { volume: name, gone: &gone, come: &[], last: false }).await?;
     Ok(json!({}))
 }
