@@ -143,11 +143,13 @@ async fn finish_dirs(cx: &Cx) -> Result<(), Errno> {
     let touched: Vec<_> = std::mem::take(&mut cx.state().touched).into_iter().collect();
     for part in touched.chunks(ITEMS_MAX) {
         let (source, target) = (stat_each(cx, cx.source, part).await?, stat_each(cx, cx.target, part).await?);
-        for (s, t) in source.iter().zip(&target) {
+        let mut dirs = Window::new(UNITS_MAX);
+        for (s, t) in source.into_iter().zip(target) {
             if let (Some(s), Some(t)) = (s, t) {
-                cx.set_aside(s.attr.gfid, finish_dir(cx, &s.attr, &t.attr).await)?;
+                dirs.push(async move { cx.set_aside(s.attr.gfid, finish_dir(cx, &s.attr, &t.attr).await) }).await?;
             }
         }
+        dirs.drain().await?;
     }
     Ok(())
 }
@@ -337,9 +339,12 @@ async fn heal_items(cx: &Cx, items: Vec<(Gfid, HealItem)>, unit: bool) -> Result
         }
     }
     files.drain().await?;
+    // A directory holds many names in memory, so there are at most as many under way as units. What is no unit runs alone.
+    let mut under_way = Window::new(if unit { 1 } else { UNITS_MAX });
     for (gfid, s, t, item) in dirs {
-        heal_pair(cx, gfid, s, t, item).await?;
+        under_way.push(heal_pair(cx, gfid, s, t, item)).await?;
     }
+    under_way.drain().await?;
     if unit {
         unit_done(cx);
     }

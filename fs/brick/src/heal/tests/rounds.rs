@@ -72,17 +72,40 @@ fn the_same_seed_heals_by_the_same_calls() {
     assert_eq!(trace(5), trace(5));
 }
 
-#[test]
-fn temporary_files_do_not_cost_a_round_trip_each() {
-    let (mut source, mut target, mut round_trips) = (Model::new(), Model::new(), 0);
-    let mut healer = Healer::new(Direction::Push, HealPlan::objects((1000..2000u128).map(|number| Gfid(number.to_be_bytes()))));
+/// Runs a heal to its end, and counts how often it waits for the target.
+fn count_round_trips(mut healer: Healer, source: &mut Model, target: &mut Model) -> usize {
+    let mut round_trips = 0;
     while healer.finished().is_none() {
-        while healer.step(NOW, &mut |c| execute(&mut source, c)) == Step::More {}
+        while healer.step(NOW, &mut |c| execute(source, c)) == Step::More {}
         while let Some((id, call)) = healer.poll_call() {
-            healer.on_return(id, execute(&mut target, &call));
+            healer.on_return(id, execute(target, &call));
         }
         round_trips += 1;
     }
     assert_eq!(healer.finished(), Some(Ok(())));
+    round_trips
+}
+
+#[test]
+fn temporary_files_do_not_cost_a_round_trip_each() {
+    let healer = Healer::new(Direction::Push, HealPlan::objects((1000..2000u128).map(|number| Gfid(number.to_be_bytes()))));
+    let round_trips = count_round_trips(healer, &mut Model::new(), &mut Model::new());
     assert!(round_trips < 200, "{round_trips}");
+}
+
+/// Otherwise a few hosts that create directories outrun the heal.
+#[test]
+fn new_directories_are_placed_in_turn_but_filled_concurrently() {
+    const DIRS: usize = 1000;
+    let (mut source, mut target, mut set) = (Model::new(), Model::new(), ChangeSet::chunked());
+    for number in 1000..1000 + DIRS as u128 {
+        let (gfid, name) = (Gfid(number.to_be_bytes()), number.to_string().leak());
+        mkdir(&mut source, Gfid::ROOT, name, gfid);
+        set.note_name(Gfid::ROOT, name.as_bytes());
+        set.note_whole(gfid);
+    }
+    let (plan, names) = set.take_with_names();
+    let round_trips = count_round_trips(Healer::with_names(Direction::Push, plan, names, Peers::default()), &mut source, &mut target);
+    assert_equal(&source, &target, 0);
+    assert!(round_trips < DIRS * 5 / 2, "{round_trips}");
 }
