@@ -12,6 +12,7 @@ Each round has a new cluster. Filters are lists of shell patterns, separated by 
 
 import argparse
 import itertools
+import math
 import os
 import pickle
 import random
@@ -57,6 +58,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, help="at most so many for each level or file system")
     parser.add_argument("--skip", type=int, default=0, help="leave out the first so many for each level or file system")
     parser.add_argument("--shuffle", action="store_true", help="with --rounds: a random choice of the rounds")
+    parser.add_argument("--seconds", type=float, help="start random rounds for so long, in equal parts for the levels or file systems")
     parser.add_argument("--jobs", type=int, default=1, help="rounds that run at once")
     parser.add_argument("--released", type=os.path.abspath, help="the program of release 0.4.0")
     parser.add_argument("--cuts", type=int, default=100)
@@ -88,6 +90,8 @@ class Tester:
         self.args, self.work, self.rounds = args, Path(tempfile.mkdtemp(prefix="brickraft-damage-")), itertools.count(1)
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
         self.failures = 0
+        # The rounds that --seconds has left out, and those that were planned.
+        self.left_out, self.planned = 0, 0
 
     def selects(self, item: Case | Scenario) -> bool:
         fields = ["target", "damage"] if isinstance(item, Case) else item._fields
@@ -110,11 +114,21 @@ class Tester:
         shutil.rmtree(work / "model" if violations else work, ignore_errors=True)
         return cases, violations
 
-    def each(self, run_round: Callable[..., None], rounds: Iterable[tuple[object, ...]]) -> None:
-        if self.args.shuffle:
+    def each(self, run_round: Callable[..., None], rounds: Iterable[tuple[object, ...]], parts: int = 1) -> None:
+        """Runs one of the `parts` that share --seconds."""
+        if self.args.shuffle or self.args.seconds:
             rounds = random.sample(rounds := list(rounds), len(rounds))
+        deadline = time.monotonic() + (self.args.seconds or math.inf) / parts
+
+        def run_in_time(arguments: tuple[object, ...]) -> bool:
+            if is_in_time := time.monotonic() < deadline:
+                run_round(*arguments)
+            return is_in_time
+
         with ThreadPoolExecutor(self.args.jobs) as pool:
-            list(pool.map(lambda arguments: run_round(*arguments), list(rounds)[self.args.skip :][: self.args.rounds]))
+            have_run = list(pool.map(run_in_time, list(rounds)[self.args.skip :][: self.args.rounds]))
+        self.left_out += have_run.count(False)
+        self.planned += len(have_run)
 
     def report(self, kind: str, violations: list[Violation], *replay: str) -> None:
         """Counts one case. Its line has the first violation of each kind."""
@@ -150,11 +164,11 @@ class Tester:
         scenarios = list(filter(self.selects, INTERRUPTIONS if is_interrupted else SCENARIOS))
         if self.args.mode == "sample":
             scenarios = SAMPLE if scenarios == SCENARIOS else random.sample(scenarios, min(len(scenarios), len(SAMPLE)))
-        for level in sorted({it.level for it in scenarios}, reverse=True):
+        for level in (levels := sorted({it.level for it in scenarios}, reverse=True)):
             cases, violations = self.run(f"survey of level {level}", survey, level)
             self.report("survey", violations, "full", "--list", f"--level={level}")
             plan = PLANS[self.args.mode]([it for it in scenarios if it.level == level], self.select_cases(cases))
-            self.each(self.damage_files, plan)
+            self.each(self.damage_files, plan, len(levels))
 
     def blocks(self) -> None:
         for file_system in FSCK:
@@ -164,7 +178,7 @@ class Tester:
                 self.report("survey", violations, "blocks", "--list")
                 (saved / "cases").write_bytes(pickle.dumps(cases))
             cases = self.select_cases(pickle.loads((saved / "cases").read_bytes()))
-            self.each(self.damage_block, ((saved, case) for case in random.sample(cases, len(cases))))
+            self.each(self.damage_block, ((saved, case) for case in random.sample(cases, len(cases))), len(FSCK))
 
     def damage_block(self, saved: Path, case: Case) -> None:
         flags = [f"--target={case.target}", f"--damage={case.damage}"]
@@ -204,6 +218,8 @@ def main() -> None:
     {"blocks": tester.blocks, "power-cuts": tester.power_cuts, "upgrade": tester.upgrade}.get(args.mode, tester.files)()
     for kind, counts in sorted(tester.counts.items()):
         print(f"{kind:48}", ", ".join(f"{count} {name}" for name, count in counts.most_common()))
+    if tester.left_out:
+        print(f"--seconds has left out {tester.left_out} of {tester.planned} rounds")
     if tester.failures:
         sys.exit(f"{tester.failures} cases have failed. The logs of their rounds are in {tester.work}")
     shutil.rmtree(tester.work)

@@ -10,6 +10,12 @@ fn run_tester(arguments: &[&str]) {
     print!("{}", run(command(["python3", "-Bu", &script, &program, "--seed", &seed]).args(arguments)));
 }
 
+/// Runs a mode that takes hours, or a random part of it if `BRICKRAFT_DAMAGE_SECONDS` is set.
+fn enumerate(mode: &str) {
+    let limit = std::env::var("BRICKRAFT_DAMAGE_SECONDS").map(|seconds| format!("--seconds={seconds}"));
+    run_tester(&Vec::from_iter([mode, "--jobs=8"].into_iter().chain(limit.as_deref())));
+}
+
 #[test]
 fn a_sample_of_each_kind_of_damage_loses_nothing() {
     run_tester(&["sample", "--jobs=2"]);
@@ -29,7 +35,7 @@ fn no_fault_that_the_enumeration_has_found_returns() {
 #[test]
 #[ignore = "needs soak"]
 fn no_damage_to_one_copy_loses_anything() {
-    run_tester(&["pairs", "--jobs=4"]);
+    enumerate("pairs");
 }
 
 #[test]
@@ -41,7 +47,7 @@ fn no_crash_during_a_repair_loses_anything() {
 #[test]
 #[ignore = "needs soak, mkfs.xfs"]
 fn no_damaged_metadata_block_loses_anything() {
-    run_tester(&["blocks", "--jobs=4"]);
+    enumerate("blocks");
 }
 
 #[test]
