@@ -34,6 +34,8 @@ pub(super) struct State {
     pub extra: BTreeMap<Gfid, bool>,
     /// Objects that the target has got for a name or a place. They are still empty, whatever their seals say.
     pub unfilled: BTreeSet<Gfid>,
+    /// The directories in `extra` that the target did not have before this heal.
+    pub created_dirs: BTreeSet<Gfid>,
     /// Directories that the source has got back, and that are unfinished until their names are back too.
     pub unfinished_dirs: BTreeSet<Gfid>,
     /// Objects that have vanished while they were healed, and are looked at once more.
@@ -246,6 +248,15 @@ impl Cx {
             *state.extra.entry(gfid).or_default() |= whole;
         } else {
             self.counts().left_out = true;
+        }
+    }
+
+    /// As [`Cx::look_at`], for a directory that the target has just got.
+    pub fn look_at_created(&self, dir: Gfid) {
+        self.look_at(dir, true);
+        let mut state = self.state();
+        if state.extra.contains_key(&dir) {
+            state.created_dirs.insert(dir);
         }
     }
 

@@ -365,11 +365,18 @@ pub(super) async fn is_left_to_repair(cx: &Cx, dir: Gfid, found: &Evidence) -> R
 /// of the others are held unless the seal is whole. Returns false if they have to wait for a comparison of the whole directory,
 /// or for the repair between copies in sync.
 /// `added` are the source's names that the target lacks, if the directory was listed.
-pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>, added: Option<Vec<&NameEntry>>) -> Result<bool, Errno> {
-    let (is_listed, mut added) = (added.is_some(), added.unwrap_or_default());
-    if is_listed {
-        cx.state().reviewed.entry(dir).and_modify(|is_done| *is_done = true);
+pub(super) async fn review_names(cx: &Cx, dir: Gfid, names: Vec<&NameEntry>, added: Option<Vec<&NameEntry>>) -> Result<bool, Errno> {
+    let is_awaited = added.is_some() && cx.state().reviewed.contains_key(&dir);
+    let may_proceed = judge_names(cx, dir, names, added).await?;
+    // Not earlier: another unit would move a subdirectory to its damaged name before the right one is noted as lost.
+    if is_awaited {
+        cx.state().reviewed.insert(dir, true);
     }
+    Ok(may_proceed)
+}
+
+async fn judge_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>, added: Option<Vec<&NameEntry>>) -> Result<bool, Errno> {
+    let (is_listed, mut added) = (added.is_some(), added.unwrap_or_default());
     [&mut names, &mut added].into_iter().for_each(|entries| entries.retain(|entry| entry.gfid != STRANGER));
     if cx.state().unfinished_dirs.contains(&dir) {
         return review_restored(cx, dir, &names).await.map(|()| true);

@@ -104,7 +104,7 @@ async fn place(cx: &Cx, dir: Gfid, parent: Gfid, name: Bytes) -> Result<(), Errn
                 cx.touch(dir);
                 cx.healed();
                 if before.is_none() && !cx.planned(dir) {
-                    cx.look_at(dir, true);
+                    cx.look_at_created(dir);
                 }
                 return Ok(());
             }

@@ -339,12 +339,16 @@ async fn heal_items(cx: &Cx, items: Vec<(Gfid, HealItem)>, unit: bool) -> Result
         }
     }
     files.drain().await?;
-    // A directory holds many names in memory, so there are at most as many under way as units. What is no unit runs alone.
-    let mut under_way = Window::new(if unit { 1 } else { UNITS_MAX });
-    for (gfid, s, t, item) in dirs {
-        under_way.push(heal_pair(cx, gfid, s, t, item)).await?;
+    // Directories that this heal has created have no names to judge, so they need no order. Each holds many names in memory, so there
+    // are at most as many under way as units.
+    let (created, others): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|(gfid, ..)| !unit && cx.state().created_dirs.remove(gfid));
+    for (dirs, width) in [(others, 1), (created, UNITS_MAX)] {
+        let mut under_way = Window::new(width);
+        for (gfid, s, t, item) in dirs {
+            under_way.push(heal_pair(cx, gfid, s, t, item)).await?;
+        }
+        under_way.drain().await?;
     }
-    under_way.drain().await?;
     if unit {
         unit_done(cx);
     }

@@ -7,6 +7,7 @@ mod interrupted;
 mod loss;
 mod midway;
 mod model;
+mod reordered;
 mod rounds;
 mod scrubs;
 mod stores;
