@@ -111,7 +111,16 @@ class Cluster:
                 flags = [f"--name={server}", f"--data-dir=/run/{server}", f"--initial-advertise-peer-urls=http://{server}:2380"]
                 self.run(self.program, "snapshot", "restore", backup, *flags, f"--initial-cluster={members}")
         self.boot(*SERVERS)
+        if backup:
+            self.wait_for("the recovery", self.is_recovered, 0.3)
         self.wait_until_in_sync()
+
+    def is_recovered(self) -> bool:
+        """After a failover since the backup, the bricks are newer than the store. They stay offline until the manual's recipe is followed."""
+        if "newer than the store's records" in self.run(self.program, "--server", SERVERS[0], "status", check=False):
+            print("    the bricks are newer than the restored store")
+            self.volume("recover", check=False)
+        return len(self.primaries()) == self.groups
 
     def boot(self, *servers: str) -> None:
         for server in servers:

@@ -31,6 +31,8 @@ NEED_FENCING = ["ledger", "mkdir"]
 # Not supported yet: a reply cache that outlasts all bricks of a group (docs/promises/volumes.md).
 NEED_REPLY_CACHE = ["append", "link", "rename", "queue"]
 SHORT_SESSION_SECONDS = 6
+# The limit of network.session-timeout.
+SESSION_SECONDS_MAX = 45
 
 
 def subset_of(choices: Collection[str]) -> Callable[[str], list[str]]:
@@ -68,7 +70,7 @@ def report(workers: Workers, history: History) -> bool:
 
 def start_cluster(args: argparse.Namespace, work: Path) -> Cluster:
     cluster, session = Cluster(args.program, work, args.slowdown), SHORT_SESSION_SECONDS if args.seed % 2 else DEFAULT_SESSION_SECONDS
-    cluster.start(groups=1 + args.seed % 3, session_seconds=session * args.slowdown)
+    cluster.start(groups=1 + args.seed % 3, session_seconds=min(session * args.slowdown, SESSION_SECONDS_MAX))
     for number in range(args.mounts or 3 - args.seed % 2):
         cluster.add_mount("io_uring" if number != 1 and has_fuse_over_io_uring() else "noio_uring")
     if args.library:
