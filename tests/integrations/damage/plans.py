@@ -53,6 +53,8 @@ REPLAYS = {
     ("primary", "stopped", "read", 2, 5): ["brick index* kind swap", "brick far names zero", "brick sums/XX inode unreadable"],
     ("primary", "power-cut", "read", 2, 5): ["brick far entry flip", "brick far/snapshots trusted.brickraft.gfid remove"],
     ("secondary", "clean", "change", 2, 5): ["directory it*"],
+    # Alone, because other damage can take the brick out of sync before a new file inherits from this directory.
+    ("secondary", "dirty", "change", 2, 5): ["directory it inode zero"],
     ("secondary", "takeover", "list", 2, 5): ["snapshot far/ID.ID entry flip"],
     ("secondary", "takeover", "scrub", 2, 5): ["brick index entry remove", "brick far entry remove"],
     ("survivor", "dirty", "read", 2, 5): ["brick index entry remove", "brick index names zero"],
