@@ -1,5 +1,6 @@
 //! Open files whose operations are futures.
 
+use super::FileStream;
 use super::locks::{self, Turns};
 use super::pool::Pool;
 use crate::file::{Extent, try_lock_result};
@@ -15,6 +16,8 @@ use std::time::SystemTime;
 use tokio::sync::oneshot;
 
 /// The asynchronous form of [`crate::File`]. Buffers are passed by value, and calls may overlap. A drop closes it in the background.
+///
+/// For tokio's I/O traits, call [`Self::into_stream`].
 #[derive(Debug)]
 pub struct File {
     /// `None` once it is closed.
@@ -40,7 +43,7 @@ impl PendingRead for SubmittedRead {
 }
 
 /// The part of `buffer` that `read` fills.
-fn filled(mut buffer: Vec<u8>, read: impl FnOnce(&mut [u8]) -> io::Result<usize>) -> io::Result<Vec<u8>> {
+pub(super) fn filled(mut buffer: Vec<u8>, read: impl FnOnce(&mut [u8]) -> io::Result<usize>) -> io::Result<Vec<u8>> {
     let count = read(&mut buffer)?;
     buffer.truncate(count);
     Ok(buffer)
@@ -51,13 +54,23 @@ impl File {
         Self { blocking: Some(Arc::new(blocking)), pool, lock_turns: Turns::default() }
     }
 
-    fn blocking(&self) -> &Arc<crate::File> {
+    pub(super) fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    pub(super) fn blocking(&self) -> &Arc<crate::File> {
         self.blocking.as_ref().expect("closing consumes the file")
     }
 
     async fn run<T: Send + 'static>(&self, call: impl FnOnce(&crate::File) -> io::Result<T> + Send + 'static) -> io::Result<T> {
         let file = Arc::clone(self.blocking());
         self.pool.run(move || call(&file)).await
+    }
+
+    /// The same file with tokio's I/O traits. It keeps its position and its locks.
+    #[must_use]
+    pub fn into_stream(self) -> FileStream {
+        FileStream::new(self)
     }
 
     /// Reads `len` bytes at `offset`, but at most 1 MiB. It returns less only at the end of the file.

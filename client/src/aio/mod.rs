@@ -3,6 +3,8 @@
 //! [`File::read_at`] usually needs no thread. Other calls run on up to 32 threads that belong to the connection. A call whose future is
 //! dropped may still take effect, even after later calls. Locking is the exception: see [`File::lock`].
 //!
+//! [`FileStream`] has tokio's `AsyncRead`, `AsyncWrite` and `AsyncSeek`.
+//!
 //! ```no_run
 //! # async fn example() -> std::io::Result<()> {
 //! let client = brickraft_client::aio::Client::connect("server1:volume").await?;
@@ -28,8 +30,11 @@ macro_rules! offload {
 mod file;
 mod locks;
 mod pool;
+mod stream;
+mod writes;
 
 pub use file::File;
+pub use stream::FileStream;
 
 use crate::{Builder, DirEntry, Metadata, OpenOptions, StatFs};
 use pool::Pool;
@@ -68,10 +73,25 @@ impl Client {
         Ok(Self { blocking: on_own_thread("brickraft-connect", move || builder.connect()).await?, pool: Pool::new() })
     }
 
-    /// See [`crate::Client::close`].
+    /// See [`crate::Client::sync`]. It first waits for the writes of all [streams](FileStream), and also fails if a stream was dropped
+    /// with an error that it had not reported.
+    pub async fn sync(&self) -> io::Result<()> {
+        self.pool.writes.wait().await;
+        let synced = self.run(crate::Client::sync).await;
+        self.pool.writes.report().and(synced)
+    }
+
+    /// See [`crate::Client::close`]. It treats streams as [`Self::sync`] does. Their writes have timeouts of their own.
     pub async fn close(self) -> io::Result<()> {
         let Self { blocking, pool } = self;
-        on_own_thread("brickraft-close", move || blocking.close_with(pool)).await
+        let writes = pool.writes.clone();
+        let close = move || {
+            // Not in the future, which would drop the client on the caller's thread if it were cancelled.
+            tokio::runtime::Builder::new_current_thread().build()?.block_on(pool.writes.wait());
+            blocking.close_with(pool)
+        };
+        let closed = on_own_thread("brickraft-close", close).await;
+        writes.report().and(closed)
     }
 
     async fn run<T: Send + 'static>(&self, call: impl FnOnce(&crate::Client) -> io::Result<T> + Send + 'static) -> io::Result<T> {
@@ -102,7 +122,6 @@ impl Client {
     }
 
     offload! { Client:
-        fn sync() -> ();
         fn read(path: Path) -> Vec<u8>;
         fn read_to_string(path: Path) -> String;
         fn write(path: Path, data: [u8]) -> ();

@@ -1,5 +1,6 @@
 //! Threads for blocking calls. Tokio's pool needs its runtime, and discards queued work when that shuts down.
 
+use super::writes::BackgroundWrites;
 use crate::file::guard;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,7 +17,7 @@ const LOCK_WAITS_MAX: usize = THREADS_MAX / 2;
 
 #[derive(Default)]
 struct State {
-    /// At most [`CALLS_MAX`], and one for each file or lock request that was dropped.
+    /// At most [`CALLS_MAX`], one for each stream, and one for each file or lock request that was dropped.
     jobs: VecDeque<Box<dyn FnOnce() + Send>>,
     threads: Vec<JoinHandle<()>>,
     idle: usize,
@@ -51,6 +52,7 @@ pub(super) struct Pool {
     queue: Arc<Queue>,
     calls: Arc<Semaphore>,
     pub(super) lock_waits: Arc<Semaphore>,
+    pub(super) writes: BackgroundWrites,
 }
 
 impl Pool {
@@ -59,6 +61,7 @@ impl Pool {
             queue: Arc::default(),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             lock_waits: Arc::new(Semaphore::new(LOCK_WAITS_MAX)),
+            writes: BackgroundWrites::default(),
         })
     }
 

@@ -1,6 +1,7 @@
 //! `brickraft-client` against real servers: docs/library.md.
 
 mod model;
+mod stream;
 mod waits;
 
 use crate::support::dev::Dev;

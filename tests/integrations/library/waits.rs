@@ -12,12 +12,12 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 use tokio::time::timeout;
 
-fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime").block_on(future)
 }
 
 /// Polls a call once. The servers must be stopped, so that it cannot be ready.
-fn start<F: Future>(call: F) -> Pin<Box<F>> {
+pub(super) fn start<F: Future>(call: F) -> Pin<Box<F>> {
     let mut call = Box::pin(call);
     assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     call
