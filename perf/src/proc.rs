@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 use std::ops::{Add, Sub};
+use std::time::Duration;
 
 /// Processor time of a process, all of its threads, those that ended too, in clock ticks.
 ///
@@ -67,6 +68,30 @@ pub(crate) fn memory(pids: &[u32]) -> Result<Memory> {
         sum = sum + Memory { rss: field("Rss:")?, pss: field("Pss:")? };
     }
     Ok(sum)
+}
+
+/// The processor time and the memory of several processes together.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Usage {
+    cpu_us: u64,
+    pss: u64,
+}
+
+impl Usage {
+    /// Leaves out processes that have ended.
+    pub(crate) fn of(pids: impl IntoIterator<Item = u32>) -> Self {
+        let each = pids.into_iter().filter_map(|pid| Some((cpu_us(&[pid]).ok()?, memory(&[pid]).ok()?.pss)));
+        each.fold(Self::default(), |sum, (cpu_us, pss)| Self { cpu_us: sum.cpu_us + cpu_us, pss: sum.pss + pss })
+    }
+
+    pub(crate) fn cpu_since(&self, earlier: &Self) -> Duration {
+        Duration::from_micros(self.cpu_us.saturating_sub(earlier.cpu_us))
+    }
+
+    /// Their proportional set size.
+    pub(crate) fn mib(&self) -> f64 {
+        self.pss as f64 / f64::from(1 << 20)
+    }
 }
 
 /// The most memory that a process has had since it was last asked for, in bytes.

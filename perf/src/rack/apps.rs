@@ -1,9 +1,8 @@
 //! The `apps` scene: unmodified applications on two mounts. Only child processes touch the mounts, so a hang costs one row.
 
-use super::hosts::{TimedOut, sh_within};
-use super::work::Figure;
+use super::hosts::sh_within;
+use super::work::{SCRIPT_MAX, record};
 use crate::fs::system::Packages;
-use crate::samples::Failure;
 use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
@@ -18,9 +17,6 @@ pub(crate) const PACKAGES: Packages = &[
     ("/usr/bin/sqlite3", "sqlite3"),
     ("/usr/bin/pg_ctlcluster", "postgresql"),
 ];
-
-/// The time limit of a row's preparation, and by default of its workload.
-const SCRIPT_MAX: Duration = Duration::from_secs(90);
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Size {
@@ -38,7 +34,7 @@ pub(crate) struct Selection {
     /// Only these rows of the apps scene
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(APPS.map(|app| app.name)))]
     rows: Vec<String>,
-    /// How much work the apps scene does
+    /// How much work the apps scene does. Tiny also shrinks chores, crowd and cost
     #[arg(long, default_value = "full")]
     size: Size,
 }
@@ -46,6 +42,16 @@ pub(crate) struct Selection {
 impl Selection {
     pub(crate) const fn is_tiny(&self) -> bool {
         matches!(self.size, Size::Tiny)
+    }
+
+    /// An amount of work in another scene than this.
+    pub(super) const fn scale(&self, amount: usize) -> usize {
+        if self.is_tiny() { amount.div_ceil(16) } else { amount }
+    }
+
+    /// The same for a duration.
+    pub(super) fn scale_time(&self, time: Duration) -> Duration {
+        if self.is_tiny() { time / 4 } else { time }
     }
 
     pub(super) fn apps(&self) -> impl Iterator<Item = &'static App> {
@@ -170,10 +176,6 @@ pub(super) fn run([a, b]: &[String; 2], selection: &Selection, prepared: &mut dy
     script("mount -t tmpfs none /dev/shm; make_inputs", SCRIPT_MAX)?;
     selection.apps().try_for_each(|app| {
         let began = Instant::now();
-        let result = app.measure(prepared);
-        let text = result.as_ref().map_or_else(|e| format!("{e:#}"), |rate| format!("{rate:.1}"));
-        eprintln!("  {} ({:.1} s): {text}", app.name, began.elapsed().as_secs_f64());
-        let rate = result.map_err(|e| if e.is::<TimedOut>() { Failure::TimedOut } else { Failure::Error });
-        Figure { name: app.name.into(), rate, limit: None }.print()
+        record(app.name, app.measure(prepared)).inspect(|()| eprintln!("    {:.1} s with its preparation", began.elapsed().as_secs_f64()))
     })
 }

@@ -2,6 +2,9 @@
 //! enough to be the limit. Each turn, one system in one scene, is a process in namespaces of its own.
 
 pub(crate) mod apps;
+mod chores;
+mod cost;
+mod crowd;
 mod delay;
 mod hosts;
 mod report;
@@ -9,6 +12,7 @@ mod scenes;
 mod slow_disk;
 pub(crate) mod snapshots;
 mod systems;
+mod usage;
 mod work;
 
 use crate::circumstances::{Circumstances, load_average};
@@ -77,7 +81,7 @@ pub(crate) fn turn(turn: &Turn) -> Result<()> {
     ensure!(std::process::id() == 1, "this is a part of `brickraft-perf rack`, which gives it namespaces of its own");
     let rack = hosts::Rack::build(turn.scene.setup(), turn.file_system, &turn.dir)?;
     let mounts = systems::start(&rack, turn.system, &turn.brickraft)?;
-    work::run(&rack, &[0, rack.setup.reader].map(|number| mounts[number].clone()), turn)
+    work::run(&rack, &mounts, turn)
 }
 
 /// The figures of a turn, and whether it has ended well.
@@ -97,7 +101,7 @@ fn run_turn(
         String::from_utf8_lossy(&output.stdout).lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
     if scene == Scene::Apps {
         let missing = selection.apps().skip(figures.len());
-        figures.extend(missing.map(|app| work::Figure { name: app.name.into(), rate: Err(Failure::Error), limit: None }));
+        figures.extend(missing.map(|app| work::Figure::new(app.name, Err(Failure::Error))));
     }
     // A row that a peer cannot do is a result, not an error.
     let succeeded = output.status.success() && (system != System::Brickraft || figures.iter().all(|figure| figure.rate.is_ok()));
@@ -110,8 +114,10 @@ pub(crate) fn run(options: &Options, samples: &mut Samples, mut save: impl FnMut
     ensure!(!options.systems.contains(&System::Ext4), "--systems: ext4 has no servers; choose from brickraft, gluster, moose and ceph");
     install(&options.systems, PACKAGES)?;
     let scenes = if options.only.is_empty() { Scene::value_variants() } else { &options.only };
-    if scenes.contains(&Scene::Apps) {
-        install(&[], apps::PACKAGES)?;
+    for (scene, packages) in [(Scene::Apps, apps::PACKAGES), (Scene::Chores, chores::PACKAGES), (Scene::Cost, cost::PACKAGES)] {
+        if scenes.contains(&scene) {
+            install(&[], packages)?;
+        }
     }
     let program = match &options.brickraft {
         Some(path) => path.canonicalize().with_context(|| format!("--brickraft {}", path.display()))?,

@@ -14,6 +14,7 @@ struct Row {
     scene: Scene,
     name: String,
     limit: Option<f64>,
+    is_cost: bool,
 }
 
 /// The rows by scene, in the order in which they were measured.
@@ -33,12 +34,14 @@ impl Table {
         self.samples.add_round(&name, system.name(), figure.rate);
         if !self.rows.iter().any(|row| row.name == name) {
             let position = self.rows.iter().rposition(|row| row.scene == scene).map_or(self.rows.len(), |last| last + 1);
-            self.rows.insert(position, Row { scene, name, limit: figure.limit });
+            self.rows.insert(position, Row { scene, name, limit: figure.limit, is_cost: figure.is_cost });
         }
     }
 
+    /// Above 1, brickraft is better.
     fn ratio(&self, row: &Row) -> Option<f64> {
-        SYSTEMS[1..].iter().filter_map(|peer| self.samples.ratio(&row.name, peer.name())).reduce(f64::min)
+        let ratios = SYSTEMS[1..].iter().filter_map(|peer| self.samples.ratio(&row.name, peer.name()));
+        ratios.map(|ratio| if row.is_cost { ratio.recip() } else { ratio }).reduce(f64::min)
     }
 
     fn line(&self, row: &Row) -> String {
@@ -54,7 +57,7 @@ impl Table {
         let mut text = format!("| median (share of the limit) | limit | {systems} | ratio to the best peer |\n{rule}|\n");
         for rows in self.rows.chunk_by(|a, b| a.scene == b.scene) {
             text.extend(rows.iter().map(|row| self.line(row)));
-            if let Some(mean) = geometric_mean(rows.iter().map(|row| self.ratio(row))) {
+            if let Some(mean) = geometric_mean(rows.iter().filter(|row| !row.is_cost).map(|row| self.ratio(row))) {
                 text += &format!("| {}: geometric mean {}{mean:.2} |\n", name(&rows[0].scene), "| ".repeat(SYSTEMS.len() + 2));
             }
         }
@@ -77,9 +80,19 @@ mod tests {
     fn a_cell_has_the_median_and_its_share_of_the_limit() {
         let mut table = Table::default();
         for rate in [10.0, 44.0, 30.0] {
-            table.add(Scene::LinkTls, System::Gluster, &Figure { name: "write".into(), rate: Ok(rate), limit: Some(40.0) });
+            table.add(Scene::LinkTls, System::Gluster, &Figure { limit: Some(40.0), ..Figure::new("write", Ok(rate)) });
         }
         assert!(table.markdown().ends_with("| link-tls: write | 40.0 |  | 30.0 (0.75) |  |  |  |\n"), "{}", table.markdown());
+    }
+
+    #[test]
+    fn a_lower_cost_is_better_and_stays_out_of_the_mean() {
+        let mut table = Table::default();
+        for (system, value) in SYSTEMS.into_iter().zip([8.0, 4.0, 2.0]) {
+            table.add(Scene::Crowd, system, &Figure::new("write", Ok(value)));
+            table.add(Scene::Crowd, system, &Figure { is_cost: true, ..Figure::new("memory", Ok(value)) });
+        }
+        assert!(table.markdown().ends_with("| 0.25 |\n| crowd: geometric mean | | | | | | 2.00 |\n"), "{}", table.markdown());
     }
 
     #[test]
@@ -87,7 +100,7 @@ mod tests {
         let mut table = Table::default();
         let mut round = |name: &str, rates: &[Result<f64, Failure>]| {
             for (system, &rate) in SYSTEMS.into_iter().zip(rates) {
-                table.add(Scene::Apps, system, &Figure { name: name.into(), rate, limit: None });
+                table.add(Scene::Apps, system, &Figure::new(name, rate));
             }
             table.markdown()
         };

@@ -32,6 +32,12 @@ pub(crate) enum Scene {
     MetaAlone,
     /// Applications on four servers, with a round trip of 0.8 ms between mounts and servers
     Apps,
+    /// The same rack: a backup by hard links, moves between trees, and a disk image that grows
+    Chores,
+    /// 16 mounts work as one parallel job on four servers, nothing limited; then what they cost when idle
+    Crowd,
+    /// One group, nothing limited: fio's work for each CPU second of the servers and of the mounts
+    Cost,
     /// Geo-replication over 400 Mbit/s with a round trip of 50 ms (brickraft only)
     Geo,
 }
@@ -45,6 +51,9 @@ pub(super) enum Workload {
     Metadata,
     Geo,
     Apps,
+    Chores,
+    Crowd,
+    Cost,
 }
 
 /// The hardware of a scene.
@@ -96,6 +105,9 @@ impl Scene {
             Self::MetaIdle => Setup { reader: 0, ..meta },
             Self::MetaAlone => Setup { mounts: 1, reader: 0, ..meta },
             Self::Apps => Setup { workload: Workload::Apps, servers: 4, round_trip: Duration::from_micros(800), ..meta },
+            Self::Chores => Setup { workload: Workload::Chores, ..Self::Apps.setup() },
+            Self::Crowd => Setup { workload: Workload::Crowd, servers: 4, mounts: 16, ..meta },
+            Self::Cost => Setup { workload: Workload::Cost, servers: 2, ..meta },
             Self::Geo => Setup {
                 workload: Workload::Geo,
                 mounts: 1,

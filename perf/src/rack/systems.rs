@@ -126,16 +126,16 @@ fn readiness_check(rack: &Rack, system: System, dir: &str) -> String {
     }
 }
 
-/// The directories of the mount that writes and of the one that reads.
-pub(super) fn start(rack: &Rack, system: System, program: &Path) -> Result<[String; 2]> {
+/// The directories of the mounts, which alternate between the client hosts.
+pub(super) fn start(rack: &Rack, system: System, program: &Path) -> Result<Vec<String>> {
     let mount = match system {
         System::Gluster => gluster(rack),
         System::Moose => moose(rack),
         System::Ceph => ceph(rack),
         _ => brickraft(rack, program),
     }?;
-    let dirs = [0, rack.setup.mounts - 1].map(|number| format!("/run/mount{number}"));
-    for (host, dir) in CLIENTS.into_iter().zip(&dirs).take(rack.setup.mounts) {
+    let dirs = Vec::from_iter((0..rack.setup.mounts).map(|number| format!("/run/mount{number}")));
+    for (host, dir) in CLIENTS.into_iter().cycle().zip(&dirs) {
         eventually(&format!("mkdir -p {dir}; mountpoint {dir} || {} {mount} {dir}; mountpoint {dir}; ls {dir}", on(host)))?;
     }
     if system == System::Moose {

@@ -1,9 +1,9 @@
 //! The workloads of the rack. What one mount writes, the other reads and compares.
 
-use super::hosts::{DIR, Rack, sh};
+use super::hosts::{DIR, Rack, TimedOut, sh, sh_within};
 use super::scenes::Workload;
 use super::slow_disk::{SEEK_US, set_slow};
-use super::{Turn, apps, snapshots};
+use super::{Turn, apps, chores, cost, crowd, snapshots};
 use crate::fs::volume::pattern;
 use crate::samples::Failure;
 use anyhow::{Context, Result, ensure};
@@ -18,6 +18,8 @@ const MIB: usize = 1 << 20;
 const SMALL: &[u8] = &[7; 4096];
 /// The workloads on spinning disks end after this time.
 const DISK_TIME: Duration = Duration::from_secs(10);
+/// The time limit of a row's script, unless the row has its own.
+pub(super) const SCRIPT_MAX: Duration = Duration::from_secs(90);
 
 /// One result.
 #[derive(Debug, Serialize, Deserialize)]
@@ -26,9 +28,15 @@ pub(super) struct Figure {
     pub(super) rate: Result<f64, Failure>,
     /// What the hardware allows.
     pub(super) limit: Option<f64>,
+    /// It is no rate, but something that is consumed: less is better.
+    pub(super) is_cost: bool,
 }
 
 impl Figure {
+    pub(super) fn new(name: &str, rate: Result<f64, Failure>) -> Self {
+        Self { name: name.into(), rate, limit: None, is_cost: false }
+    }
+
     /// Passes it to the process that started this turn.
     pub(super) fn print(&self) -> Result<()> {
         println!("{}", serde_json::to_string(self)?);
@@ -41,7 +49,19 @@ pub(super) fn measure(name: &str, limit: Option<f64>, work: impl FnOnce() -> Res
     let began = Instant::now();
     let rate = work().context(name.to_owned())? as f64 / began.elapsed().as_secs_f64();
     eprintln!("  {name}: {rate:.1}");
-    Figure { name: name.to_owned(), rate: Ok(rate), limit }.print()
+    Figure { limit, ..Figure::new(name, Ok(rate)) }.print()
+}
+
+/// Prints a row's figure, also if the row has failed.
+pub(super) fn record(name: &str, result: Result<f64>) -> Result<()> {
+    eprintln!("  {name}: {}", result.as_ref().map_or_else(|e| format!("{e:#}"), |rate| format!("{rate:.1}")));
+    Figure::new(name, result.map_err(|e| if e.is::<TimedOut>() { Failure::TimedOut } else { Failure::Error })).print()
+}
+
+/// How long a script takes.
+pub(super) fn timed_script(script: &str) -> Result<Duration> {
+    let began = Instant::now();
+    sh_within(script, SCRIPT_MAX).map(|_| began.elapsed())
 }
 
 /// Does up to `count` steps in `threads` threads, for at most `time`. A step gets the numbers of its thread and of itself.
@@ -120,7 +140,8 @@ fn metadata([a, b]: &[String; 2]) -> Result<()> {
 }
 
 /// Runs the scene's workload.
-pub(super) fn run(rack: &Rack, mounts: &[String; 2], turn: &Turn) -> Result<()> {
+pub(super) fn run(rack: &Rack, all_mounts: &[String], turn: &Turn) -> Result<()> {
+    let mounts = &[0, rack.setup.reader].map(|number| all_mounts[number].clone());
     let one_file = || large_files(rack, mounts, "one file", 1, 256);
     match rack.setup.workload {
         Workload::OneFile => one_file(),
@@ -128,6 +149,9 @@ pub(super) fn run(rack: &Rack, mounts: &[String; 2], turn: &Turn) -> Result<()> 
         Workload::SmallFiles => small_files(rack, mounts),
         Workload::Metadata => metadata(mounts),
         Workload::Apps => snapshots::with_schedule(turn.snapshots, |prepared| apps::run(mounts, &turn.selection, prepared)),
+        Workload::Chores => chores::run(mounts, &turn.selection),
+        Workload::Crowd => crowd::run(rack, all_mounts, &turn.selection),
+        Workload::Cost => cost::run(rack, mounts, &turn.selection),
         Workload::Geo => snapshots::replicate(rack, &turn.selection),
     }
 }
