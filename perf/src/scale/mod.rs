@@ -119,12 +119,20 @@ fn report(shape: Shape, step: Step, (first, base): (u64, Cost), (files, cost): (
     }
 }
 
-/// Runs this command again in namespaces of its own, with `--isolated PROGRAM`.
-pub(crate) fn run_isolated(program: &Path) -> Result<()> {
+/// This command again in namespaces of its own, with `--isolated PROGRAM`.
+pub(crate) fn isolated_command(program: &Path) -> Result<Command> {
     ensure!(program.is_file(), "{} is not a file", program.display());
-    let mut command = Command::new("unshare");
+    // While it waits, unshare ignores SIGINT and SIGTERM, so it would outlive this process.
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL", "unshare"]);
     command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]).arg(std::env::current_exe()?);
-    crate::command::run(command.args(std::env::args_os().skip(1)).arg("--isolated").arg(program.canonicalize()?))
+    command.args(std::env::args_os().skip(1)).arg("--isolated").arg(program.canonicalize()?);
+    Ok(command)
+}
+
+/// Runs [`isolated_command`].
+pub(crate) fn run_isolated(program: &Path) -> Result<()> {
+    crate::command::run(&mut isolated_command(program)?)
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
