@@ -4,6 +4,7 @@ mod circumstances;
 mod command;
 mod disk;
 mod files;
+mod fleet;
 mod fs;
 mod grow;
 mod heal;
@@ -64,6 +65,13 @@ enum Command {
     Snapshots(snapshots::Options),
     /// Thousands of idle mounts on one server: its memory and CPU, and how another mount fares beside them
     Sessions(sessions::Options),
+    /// Thousands of busy clients of the library: throughput, latency, fairness, the servers' CPU and memory, and a failover
+    Clients(fleet::clients::Options),
+    /// A part of `clients`
+    #[command(hide = true)]
+    ClientsWorker(fleet::worker::Options),
+    /// The servers' CPU and memory under many real mounts that each stat a cached file now and then
+    Idle(fleet::idle::Options),
 }
 
 impl Command {
@@ -84,6 +92,9 @@ impl Command {
             Self::Scale(options) => scale::run(&options),
             Self::Snapshots(options) => snapshots::run(&options),
             Self::Sessions(options) => sessions::run(&options),
+            Self::Clients(options) => fleet::clients::run(&options),
+            Self::ClientsWorker(options) => fleet::worker::run(&options),
+            Self::Idle(options) => fleet::idle::run(&options),
         }
     }
 }

@@ -94,6 +94,21 @@ impl Usage {
     }
 }
 
+fn count_entries(pids: &[u32], dir: &str) -> Result<usize> {
+    let paths = pids.iter().map(|pid| format!("/proc/{pid}/{dir}"));
+    paths.map(|path| Ok(std::fs::read_dir(&path).with_context(|| format!("list {path}"))?.count())).sum()
+}
+
+/// The threads of several processes.
+pub(crate) fn threads(pids: &[u32]) -> Result<usize> {
+    count_entries(pids, "task")
+}
+
+/// The open file descriptors of several processes.
+pub(crate) fn descriptors(pids: &[u32]) -> Result<usize> {
+    count_entries(pids, "fd")
+}
+
 /// The most memory that a process has had since it was last asked for, in bytes.
 pub(crate) fn peak(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;

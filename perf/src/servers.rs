@@ -53,6 +53,18 @@ impl Place<'_> {
         self.until("all bricks are in sync", || self.is_whole(bricks.len()))
     }
 
+    /// Starts three servers and a volume with bricks on the second and third, so that the store outlives either brick.
+    pub(crate) fn single_group(&self, volume: &str) -> Result<Vec<Server>> {
+        let servers = self.cluster(3)?;
+        self.volume(volume, &[1, 2].map(|n| format!("{}:{}/brick{n}", servers[n].host, self.dir.display())), &[])?;
+        Ok(servers)
+    }
+
+    /// The one of [`Self::single_group`]'s servers that has the primary.
+    pub(crate) fn primary<'s>(&self, servers: &'s [Server]) -> Result<&'s Server> {
+        Ok(&servers[1 + self.states().iter().position(|state| state == "primary").context("the group has no primary")?])
+    }
+
     /// The command that runs the server at `127.0.0.NUMBER`.
     pub(crate) fn command(&self, number: u32) -> Result<Command> {
         let host = format!("127.0.0.{number}");

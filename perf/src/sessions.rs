@@ -219,12 +219,12 @@ async fn cpu_of(pid: u32, seconds: u64) -> Result<f64> {
 }
 
 /// Lets this process, and the server that it starts, have enough open files.
-fn raise_files(sessions: u32) -> Result<()> {
-    let (wanted, now) = (u64::from(sessions) + FILES, getrlimit(Resource::Nofile));
+pub(crate) fn raise_files(connections: u32) -> Result<()> {
+    let (wanted, now) = (u64::from(connections) + FILES, getrlimit(Resource::Nofile));
     let enough = |limit: Option<u64>| limit.is_none_or(|n| n >= wanted);
     let maximum = if enough(now.maximum) { now.maximum } else { Some(wanted) };
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).with_context(|| {
-        format!("{sessions} mounts take {wanted} open files, and the limit is {}: ulimit -Hn {wanted}", now.maximum.unwrap_or(u64::MAX))
+        format!("this takes {wanted} open files, and the limit is {}: ulimit -Hn {wanted}", now.maximum.unwrap_or(u64::MAX))
     })
 }
 

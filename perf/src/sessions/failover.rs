@@ -24,8 +24,7 @@ fn connections() -> Result<[f64; 2]> {
 /// Three servers, of which the second and third have a brick.
 pub(super) fn measure(place: &Place<'_>, count: u32) -> Result<String> {
     ensure!(count > 0, "--failover needs --sessions 1 or more");
-    let servers = place.cluster(3)?;
-    place.volume(VOLUME, &[1, 2].map(|n| format!("{}:{}/brick{n}", servers[n].host, place.dir.display())), &[])?;
+    let servers = place.single_group(VOLUME)?;
     // Thousands of threads would take the processors from the servers, which clients on other hosts cannot do.
     let mut one = CpuSet::new();
     one.set(sched_getcpu());
@@ -37,10 +36,10 @@ pub(super) fn measure(place: &Place<'_>, count: u32) -> Result<String> {
         Ok(client)
     };
     let clients = (0..count).map(open).collect::<Result<Vec<_>>>()?;
-    let primary = place.states().iter().position(|state| state == "primary").context("the group has no primary")?;
+    let primary = place.primary(&servers)?;
     let (before, began) = (connections()?, Instant::now());
     // A killed server would be replaced at once. A silent one keeps the clients waiting, as a dead host does.
-    kill_process(Pid::from_child(&servers[primary + 1].child), Signal::STOP)?;
+    kill_process(Pid::from_child(&primary.child), Signal::STOP)?;
     let mut waits = scope(|scope| {
         let threads: Vec<_> = std::iter::zip(0.., &clients)
             .map(|(number, client)| {
