@@ -282,6 +282,10 @@ impl Secondary {
 
 fn apply(cx: &mut Cx, r: &Op) -> Result<Reply, Errno> {
     match &r.rep {
+        // The new object would inherit from the damaged directory, and no seal could tell which of its copies is right.
+        RepOp::Fop { fop, .. } if fop.creates().is_some_and(|(dir, _)| !dir.is_per_group() && cx.has_broken_seal(dir, false)) => {
+            Err(Errno::EIO)
+        }
         RepOp::Fop { fop, keep } => {
             for &gfid in keep {
                 cx.store.keep_orphan(gfid, true)?;
