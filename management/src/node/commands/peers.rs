@@ -1,13 +1,14 @@
 //! `peer probe`, `peer detach`, `peer replace` and `peer status`.
 
 use super::levels::check_new_member;
-use super::recover::check_other_copies;
+use super::recover::check_removal;
 use super::replace::put_in_place;
 use super::secure::entrust;
 use super::successor::{find_peer, forget, inherit_rack, lost_at, quorum, remove_member, take_over};
 use crate::address::{bracketed, literal};
 use crate::node::context::{
-    Change, Context, PEER_ALIVE, PEER_ANSWER, check_reachable, find_node, host_of_url, own_address_towards, own_name, random_id, retry,
+    Change, Context, PEER_ALIVE, PEER_ANSWER, check_reachable, exists, find_node, host_of_url, own_address_towards, own_name, random_id,
+    retry,
 };
 use crate::node::security::Keys;
 use crate::protocol::{Ask, JoinRequest, PeerStatus, Whoami, with_port};
@@ -233,7 +234,7 @@ pub async fn peer_replace(cx: &Context, keys: &Keys, old: &str, new: &str) -> Re
     let lost = find_peer(cx, &view, old).await?.clone();
     ensure!(lost.id != cx.node, "{old} is localhost; ask another server (--server HOST)");
     for brick in view.bricks.values().filter(|brick| brick.node == lost.id) {
-        check_other_copies(cx, &view, brick).await?;
+        check_removal(cx, &view, exists(&view, &brick.volume)?, &[brick.id]).await?;
     }
     let probed = peer_probe(cx, keys, new).await?;
     let view = cx.cluster.read().await?;

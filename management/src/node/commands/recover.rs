@@ -6,7 +6,7 @@ use super::replace::replaced_bricks;
 use crate::geo::geo_key;
 use crate::names::{check_name, split_brick};
 use crate::node::bricks::AHEAD;
-use crate::node::context::{Change, Context, Expect, PEER_ANSWER, exists, find_node, unchanged};
+use crate::node::context::{Change, Context, Expect, PEER_ANSWER, find_node, unchanged};
 use crate::node::controllers::policy_copies::{Holder, NewerCopy};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::protocol::Ask;
@@ -170,18 +170,12 @@ pub async fn examine_volume(cx: &Context, view: &ClusterView, volume: &VolumeRec
     examine_bricks(cx, view, volume.groups.iter().flatten()).await
 }
 
-/// Refuses to replace a brick while another of its group is newer than the records. New epochs would hide that.
-pub async fn check_other_copies(cx: &Context, view: &ClusterView, brick: &BrickRecord) -> Result<()> {
-    let group = exists(view, &brick.volume)?.groups.get(brick.group);
-    examine_bricks(cx, view, group.into_iter().flatten().filter(|id| **id != brick.id)).await.map(drop)
-}
-
 /// Refuses to take bricks out of their groups while any copy there is newer than the records: an older one would become the source.
 /// The disks of those that leave are not read, since they may hang.
 pub async fn check_removal(cx: &Context, view: &ClusterView, volume: &VolumeRecord, leaving: &[BrickId]) -> Result<()> {
     let groups = volume.groups.iter().filter(|group| group.iter().any(|id| leaving.contains(id)));
     examine_bricks(cx, view, groups.flatten().filter(|id| !leaving.contains(id))).await?;
-    check_none_waits(cx, view, leaving.to_vec()).await
+    check_none_is_held_offline(cx, view, leaving.to_vec()).await
 }
 
 async fn examine_bricks(cx: &Context, view: &ClusterView, ids: impl Iterator<Item = &BrickId>) -> Result<BTreeMap<BrickId, Examined>> {
@@ -194,12 +188,12 @@ async fn examine_bricks(cx: &Context, view: &ClusterView, ids: impl Iterator<Ite
         disks.extend((disk.brick == brick.id).then_some((brick.id, disk)));
     }
     // `Examined` lacks the generation of a brick's settings.
-    check_none_waits(cx, view, disks.keys().copied().collect()).await?;
+    check_none_is_held_offline(cx, view, disks.keys().copied().collect()).await?;
     Ok(disks)
 }
 
 /// Fails if its server keeps one of these bricks offline because it is newer than the records.
-async fn check_none_waits(cx: &Context, view: &ClusterView, ids: Vec<BrickId>) -> Result<()> {
+async fn check_none_is_held_offline(cx: &Context, view: &ClusterView, ids: Vec<BrickId>) -> Result<()> {
     let running = running_bricks(cx, view, ids.clone()).await;
     let waits = |id: &&BrickId| running.get(id).is_some_and(|brick| brick.error.as_deref() == Some(AHEAD));
     match ids.iter().filter(waits).find_map(|id| view.bricks.get(id)) {
