@@ -5,19 +5,21 @@
 //! extends all leases of a session by [`LEASE`].
 //!
 //! Before a request runs, the primary recalls the rights that conflict with its [`Footprint`]. The holder delivers its deferred changes to
-//! that object, and keeps everything else. A holder that does not answer loses its leases when they expire. There is no back-off: each
-//! recall follows a request that has earned the lease, so contention at most doubles the messages.
+//! that object, and keeps everything else. A holder that does not answer loses its leases when they expire. A directory that mounts use in
+//! turns is not leased to them (`contention`), and a series of removals recalls its readers' leases together (`removals`).
 //!
 //! The [`LeaseTable`] is bounded. It records a reader of many objects as a reader of their bucket, and splits an object off again when
 //! another mount changes it. The group's only mount holds all of it and needs no entries (`fs/server/src/roster`).
 
 mod compat;
+mod contention;
 mod footprint;
 mod holders;
 mod in_flight;
 mod messages;
 mod policy;
 mod registry;
+mod removals;
 mod rights;
 mod table;
 #[cfg(test)]

@@ -28,6 +28,8 @@ pub struct Footprint {
     pub created: Vec<(Gfid, Gfid)>,
     /// The objects behind the names that are removed, moved or replaced.
     pub unlinked: Vec<Gfid>,
+    /// The directories whose names change.
+    pub(super) directories: BTreeSet<Gfid>,
     /// The uses that only ask for a lease in advance. They do not wait for a kernel's cache to expire.
     pub(super) guessed: BTreeSet<Scope>,
     /// Whether the operations were deferred.
@@ -158,6 +160,7 @@ impl Footprint {
     }
 
     fn change_names(&mut self, dir: Gfid) {
+        self.directories.insert(dir);
         self.insert(dir, &Rights::new(Parts::PERMISSIONS, Parts::CONTENT.with(&Parts::ATTRIBUTES)));
     }
 

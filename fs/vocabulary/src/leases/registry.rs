@@ -126,6 +126,13 @@ impl Registry {
         self.sessions.get(&session).into_iter().flat_map(|own| &own.written)
     }
 
+    /// The objects of a bucket on which a session has a lease without a right to write.
+    pub fn only_read_by(&self, session: u64, bucket: Bucket) -> impl Iterator<Item = Gfid> {
+        let only_reads = move |object: &Object| object.leases.iter().any(|lease| lease.session == session && !lease.rights.writes());
+        let objects = self.buckets.get(&bucket).into_iter().flat_map(|bucket| &bucket.objects);
+        objects.filter(move |(_, object)| only_reads(object)).map(|(gfid, _)| *gfid)
+    }
+
     pub fn last_write(&self, session: u64, gfid: Gfid) -> Option<Instant> {
         self.sessions.get(&session)?.written.get(&gfid.into()).copied()
     }

@@ -4,10 +4,12 @@
 //! [leases](LeaseTable::grant), and [finishes](LeaseTable::finish).
 
 use super::compat::Backoff;
+use super::contention::Contention;
 use super::holders::{Holders, Liveness};
 use super::in_flight::InFlight;
 use super::policy::{self, Offer};
 use super::registry::{Extent, OBJECT_LEASES_MAX, Registry};
+use super::removals::Removals;
 use super::{DELIVERY, Footprint, LeaseRequest, Parts, RANGES_MAX, Recall, Rights, Scope, Ticket};
 use crate::fop::{Bucket, Fop, FopResult, Gfid};
 use crate::gate::Span;
@@ -59,6 +61,8 @@ pub struct LeaseTable {
     /// Buckets that are moving to another group, or have moved.
     barred: Vec<Span>,
     pub(super) backoff: Backoff,
+    contention: Contention,
+    removals: Removals,
 }
 
 /// Sessions.
@@ -172,6 +176,8 @@ impl LeaseTable {
         }
         self.cached.retain(|_, (until, _)| now < *until);
         self.backoff.expire(now);
+        self.contention.expire(now);
+        self.removals.expire(now);
     }
 
     /// The number of leases, on buckets and on objects.
@@ -201,12 +207,14 @@ impl LeaseTable {
         self.registry.members_of(bucket).iter().any(|member| member.extent == Extent::Unlisted)
     }
 
-    /// Whether an object must not be recalled for a mere guess: many sessions hold it, or another has written it within a lease period.
+    /// Whether an object must not be recalled for a mere guess: it is contended, many sessions hold it, or another has written it within
+    /// a lease period.
     #[must_use]
     pub fn is_in_demand(&self, now: Instant, session: u64, gfid: Gfid) -> bool {
         let readers = || self.registry.members_of(gfid.bucket()).iter().filter(|member| member.extent != Extent::Listed).count();
         let mut others = self.registry.leases_on(gfid).iter().filter(|lease| lease.session != session);
-        self.registry.object(gfid).map_or_else(readers, |object| object.leases.len()) > GUESS_HOLDERS_MAX
+        self.contention.withholds(now, session, gfid)
+            || self.registry.object(gfid).map_or_else(readers, |object| object.leases.len()) > GUESS_HOLDERS_MAX
             || others.any(|lease| self.registry.last_write(lease.session, gfid).is_some_and(|used| now < used + LEASE))
     }
 
@@ -248,6 +256,9 @@ impl LeaseTable {
             let is_new = |holder| self.holders.pending(holder, scope.bucket.into()).is_none();
             let recalled = conflicts.iter().filter(|(holder, scope, _)| scope.object.is_none() && is_new(*holder));
             self.backoff.note(now, scope.bucket, recalled.filter_map(|(holder, ..)| self.registry.member(*holder, scope.bucket)));
+            if let Some(gfid) = scope.object.filter(|_| !conflicts.is_empty() && !ticket.has_waited) {
+                self.note_conflict(now, gfid, conflicts.iter().map(|(holder, ..)| *holder), footprint);
+            }
             for (holder, recalled, rights) in conflicts {
                 let until = self.recall_for(now, session, holder, recalled, &rights);
                 wait = wait.max(until.map(|until| Wait { until, holder: scope.object.map(|gfid| (gfid, holder)) }));
@@ -257,6 +268,27 @@ impl LeaseTable {
             self.in_flight.announce(ticket, footprint);
         }
         wait
+    }
+
+    /// A request is about to recall an object from `holders`.
+    fn note_conflict(&mut self, now: Instant, gfid: Gfid, holders: impl Iterator<Item = u64>, footprint: &Footprint) {
+        if footprint.directories.contains(&gfid) {
+            self.contention.note_recall(now, gfid);
+        }
+        if !footprint.unlinked.contains(&gfid) {
+            return;
+        }
+        let bucket = gfid.bucket();
+        for holder in holders.filter(|holder| self.removals.note_recall(now, *holder, bucket)) {
+            if self.registry.member(holder, bucket).is_some_and(|member| member.extent == Extent::Unlisted) {
+                self.holders.recall(holder, bucket.into(), &Rights::ALL);
+                continue;
+            }
+            // The holder may well be working in the request's own directory.
+            for other in self.registry.only_read_by(holder, bucket).filter(|other| !footprint.uses.contains_key(&(*other).into())) {
+                self.holders.recall(holder, other.into(), &Rights::ALL);
+            }
+        }
     }
 
     /// The sessions whose leases conflict with a use, each with what it has to return.
@@ -333,6 +365,9 @@ impl LeaseTable {
         }
         for (gfid, used) in footprint.uses.iter().filter_map(|(scope, used)| Some((scope.object?, used))) {
             self.registry.note_use(now, session, gfid, used);
+            if !footprint.guessed.contains(&gfid.into()) {
+                self.contention.note_use(now, session, gfid, used, 0);
+            }
         }
         if asks_for_leases {
             self.in_flight.begin_asking(ticket);
@@ -357,6 +392,7 @@ impl LeaseTable {
 
     pub(super) fn grant_object(&mut self, now: Instant, ticket: &Ticket, gfid: Gfid, offer: &Offer, share_buckets: bool) -> Option<Rights> {
         let (session, bucket, is_listed) = (ticket.session, gfid.bucket(), self.registry.object(gfid).is_some());
+        self.contention.note_use(now, session, gfid, &offer.used, 1);
         if !self.accepts(now, session, gfid.into()) || (self.is_barred(bucket) && offer.used != Rights::read(Parts::LINKS)) {
             return None;
         }
@@ -371,12 +407,19 @@ impl LeaseTable {
             return None;
         }
         let has_room = own.is_some() || self.registry.object_leases < OBJECT_LEASES_MAX;
-        let mut rights = Some(policy::grant(&offer.used, &others)).filter(|rights| !rights.is_empty())?;
+        let mut rights = policy::grant(&offer.used, &others);
+        if self.contention.withholds(now, session, gfid) {
+            rights = Rights::read(rights.read.within(&Parts::STABLE));
+        }
+        if rights.is_empty() {
+            return None;
+        }
         let is_second_writer = !share_buckets && members.any(|member| member.writes > 0);
         if !has_room || is_second_writer || self.cached_by_others(now, session, gfid.into()).is_some() {
             rights.write = Parts::NONE;
         }
-        if !is_listed && !rights.writes() && (self.registry.is_crowded(bucket) || self.has_readers(bucket)) {
+        let prefers_bucket = (self.registry.is_crowded(bucket) || self.has_readers(bucket)) && !self.removals.has_recalled(session, bucket);
+        if !is_listed && !rights.writes() && prefers_bucket {
             self.registry.join(session, bucket, Extent::Unlisted);
         } else {
             has_room.then(|| self.registry.add(now, session, gfid, &rights))?;

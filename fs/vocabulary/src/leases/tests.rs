@@ -2,7 +2,7 @@
 
 use super::registry::OBJECT_LEASES_MAX;
 use super::*;
-use crate::fop::{Bucket, Fop, Gfid, Reply};
+use crate::fop::{Bucket, FileKind, Fop, Gfid, Reply};
 use std::time::Instant;
 
 struct Primary {
@@ -60,6 +60,49 @@ fn writers_of_one_file_keep_their_own_sides() {
     }
     assert_eq!((primary.run(2, &[Fop::Append { gfid: file(2) }]), primary.recalls), (Rights::ALL, 1));
     assert_eq!((primary.run(2, &[Fop::GetAttr { gfid: file(1) }]), primary.recalls), (Rights::read(Parts::ALL), 3));
+}
+
+fn create(number: u64) -> Fop {
+    Fop::Create { parent: file(0), name: number.to_string().into(), gfid: file(number), mode: 0o644, uid: 0, gid: 0, open: false }
+}
+
+#[test]
+fn a_directory_that_mounts_change_in_turns_is_leased_only_to_one_that_goes_on_alone() {
+    let (mut primary, stat) = (Primary::with_sessions(3), [Fop::GetAttr { gfid: file(0) }]);
+    let turn = |primary: &mut Primary, number: u64| {
+        primary.run(number % 3, &[create(number)]);
+        primary.run(number % 3, &stat)
+    };
+    assert_eq!(turn(&mut primary, 1), Rights::read(Parts::ALL));
+    (2..10).for_each(|number| _ = turn(&mut primary, number));
+    primary.recalls = 0;
+    (10..100).for_each(|number| assert_eq!(turn(&mut primary, number), Rights::read(Parts::STABLE)));
+    assert_eq!(primary.recalls, 0);
+    let is_leased = |primary: &mut Primary, session| primary.run(session, &stat).read.contains(&Parts::STAT);
+    assert!((0..10).any(|_| is_leased(&mut primary, 0)), "requests without a conflict earn a lease");
+    assert!(!is_leased(&mut primary, 1));
+    primary.now += LEASE;
+    assert!(is_leased(&mut primary, 1), "the conflicts have ended");
+}
+
+#[test]
+fn a_series_of_removals_waits_for_a_reader_of_all_its_files_only_at_first() {
+    // With more files the reader has a lease on the bucket.
+    for files in [500, 10_000] {
+        let (mut primary, object) = (Primary::with_sessions(2), |number| file(number).moved_to(file(0).bucket()));
+        primary.run(0, &(1..=files).map(|number| Fop::GetAttr { gfid: object(number) }).collect::<Vec<_>>());
+        primary.table.expire(primary.now);
+        let waits = (1..=files).filter(|number| {
+            let (mut ticket, mut footprint) = (primary.table.ticket(1), Footprint::default());
+            let named = Reply::Pointer { pointer: object(*number), to: object(*number), kind: FileKind::File };
+            footprint.add(&Fop::Unlink { parent: file(0), name: number.to_string().into() }, 0, &|_| Some(Ok(named.clone())));
+            let waits = primary.table.resolve(primary.now, &mut ticket, &footprint).is_some();
+            primary.answer_recalls();
+            primary.table.finish(ticket);
+            waits
+        });
+        assert!((1..=20).contains(&waits.count()), "{files} files");
+    }
 }
 
 #[test]
