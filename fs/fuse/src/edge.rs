@@ -3,6 +3,7 @@
 use super::MountOptions;
 use super::attach::has_selinux;
 use super::backend::Backend;
+use super::contended_dirs::ContendedDirs;
 use super::dirs::Dirs;
 use super::files::Files;
 use super::idmap::Idmap;
@@ -26,6 +27,7 @@ pub(super) struct Edge {
     pub(super) replies: Arc<Replies>,
     pub(super) lookups: Lookups,
     pub(super) permissions: Permissions,
+    pub(super) contended: ContendedDirs,
     pub(super) dirs: Dirs,
     pub(super) files: Files,
     pub(super) idmap: Idmap,
@@ -55,6 +57,7 @@ impl Edge {
         Self {
             lookups: Lookups::new(backend.clone(), nodes.clone(), cache.clone(), replies.clone()),
             permissions: Permissions::new(backend.clone(), nodes.clone()),
+            contended: ContendedDirs::default(),
             dirs: Dirs::new(backend.clone(), nodes.clone(), cache.clone(), journal),
             files: Files::new(backend.clone(), nodes.clone(), cache.clone(), locks, journal, options.flags.sync),
             idmap: Idmap::default(),

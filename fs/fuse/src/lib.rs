@@ -8,6 +8,7 @@
 
 mod attach;
 mod backend;
+mod contended_dirs;
 mod convert;
 mod counters;
 mod credentials;

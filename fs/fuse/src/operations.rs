@@ -255,7 +255,12 @@ impl FileSystem for Edge {
         if let Some(attr) = reads.then(|| self.nodes.unchanged(ino)).flatten().filter(|_| !self.cache.content.needs_refresh(ino)) {
             return Ok(self.replies.stat(attr, Duration::ZERO));
         }
-        let (caller, ticket) = (&if reads { asker.caller().reading() } else { asker.caller() }, self.replies.ticket());
+        let caller = &match reads {
+            true => asker.caller().reading(),
+            false if self.contended.checks_permissions(asker, ino) => asker.caller().checking_permissions(),
+            false => asker.caller(),
+        };
+        let ticket = self.replies.ticket();
         let changes = self.nodes.changes_of(ino);
         let fetch = || self.lookups.on_object(caller, ino, |gfid| self.backend.call_attr(caller, &Fop::GetAttr { gfid }));
         let attr = match self.cache.content.getattr(caller, ino, if reads { Trigger::Read } else { Trigger::Stat }, fetch) {
@@ -266,6 +271,11 @@ impl FileSystem for Edge {
         };
         if let Some(before) = reads.then(|| self.nodes.as_before(caller.exclusive_lease(), ino, changes, &attr)).flatten() {
             return Ok(self.replies.stat(before, Duration::ZERO));
+        }
+        if caller.checks_permissions() {
+            caller.expire_attributes();
+        } else if attr.kind == FileKind::Dir {
+            self.contended.note(ino, !caller.cache_timeout(Duration::MAX).is_zero());
         }
         self.replies.note_use(asker, ino, &attr);
         // A rename changes only the ctime. The kernel checks a directory's permissions just before it resolves `..` there.

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// A group commit waits for half of this, or of the last commit's time if that is less.
 const STREAM_GAP_MAX: Duration = Duration::from_millis(20);
 /// A batch that only closes files waits this many times [`LINGER`]: nothing is lost with it.
-const CLOSE_LINGERS_MAX: usize = 8;
+const CLOSE_LINGERS_MAX: usize = 64;
 
 /// The data in flight is kept to what arrives in this time, since a recall has to wait behind it.
 const TRANSIT_MAX: Duration = Duration::from_secs(1);
