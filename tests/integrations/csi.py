@@ -118,6 +118,8 @@ def deletion() -> None:
     plugin.call("NodeStageVolume", **STAGE)
     for n in range(300):
         (STAGING / str(n)).mkdir()
+        # Without a pause they would stay in their parent's bucket.
+        time.sleep(0.03)
     # More than one page of a listing.
     for n in range(600):
         (STAGING / f"0/{n:0255}").touch()

@@ -5,11 +5,12 @@
 //! 3. The directory's group creates the pointer under the permit. That is the commit point.
 //! 4. In the background both groups sync, and the intent is removed. Until then it delays fsyncs that depend on the pointer.
 //!
-//! Whoever gives up on the operation removes the permit first, so the pointer cannot appear later.
+//! Whoever gives up on the operation removes the permit first, so the pointer cannot appear later. If one group has both buckets,
+//! steps 1 to 3 are one request.
 
 use super::Namespace;
 use crate::distribute::pointers::{At, Pointer};
-use crate::distribute::routing::requests::{erase, is_unanswered, sync};
+use crate::distribute::routing::requests::{Fenced, erase, is_unanswered, sync};
 use crate::distribute::transactions::pending::Stage;
 use crate::distribute::{CHANGED, shown, unexpected};
 use crate::support::timeouts::OPTIONAL;
@@ -61,6 +62,7 @@ impl<V: Translator> Namespace<V> {
 
     fn create_in(&self, caller: &Caller, at: At<'_>, mut fop: Fop) -> Result<Attr, Errno> {
         caller.waits()?;
+        let began = driver::now();
         let kind = if matches!(fop, Fop::MkDir { .. }) { FileKind::Dir } else { FileKind::File };
         let (Fop::Create { gfid, mode, .. } | Fop::MkDir { gfid, mode, .. }) = &mut fop else { return Err(Errno::EINVAL) };
         let (gfid, mut acls) = (*gfid, Vec::new());
@@ -74,8 +76,8 @@ impl<V: Translator> Namespace<V> {
             );
         }
         let link = Link { parent: at.parent, name: at.name.clone(), object: gfid, kind };
-        let (attr, _) = self.transactions.retry(caller, || self.name_object(caller, &link, fop.clone(), &acls))?;
-        self.router.history.created_elsewhere(&fop, self.router.home(gfid));
+        let attr = self.name_object(caller, &link, &fop, &acls)?;
+        self.router.history.created_elsewhere(&fop, self.router.home(gfid), began);
         Ok(attr)
     }
 
@@ -101,13 +103,91 @@ impl<V: Translator> Namespace<V> {
         }
         self.router.check_same_project(caller, gfid, at.parent)?;
         let link = Link { parent: at.parent, name: at.name.clone(), object: gfid, kind };
-        let (attr, intent) = self.transactions.retry(caller, || self.name_object(caller, &link, fop.clone(), &[]))?;
-        // The caller may remove the other name next.
-        self.transactions.settle(caller, |pending| pending.gfid == intent).map(|()| attr)
+        // The caller may remove the other name next, so the new one is synced. The directories above it have to be durable too.
+        let is_above = |above: &Link| above.kind == FileKind::Dir && above.object.bucket() == at.parent.bucket();
+        self.transactions.settle(caller, |pending| matches!(&pending.part, Part::Create(above) if is_above(above)))?;
+        self.name_object(caller, &link, &fop, &[])
     }
 
-    /// One attempt. `make` creates the object or links it; its name is replaced by the one in `FAR`. The attributes, and the intent.
-    fn name_object(&self, caller: &Caller, link: &Link, mut make: Fop, acls: &[Fop]) -> Result<(Attr, Gfid), Errno> {
+    /// `make` creates the object or links it.
+    fn name_object(&self, caller: &Caller, link: &Link, make: &Fop, acls: &[Fop]) -> Result<Attr, Errno> {
+        let label = self.router.project_of(caller, link.parent)?.label();
+        let attempt = |send: &dyn Fn(&Naming) -> Option<Result<Attr, Errno>>| {
+            let named = send(&Naming::new(link, make.clone(), acls));
+            let opens = matches!(make, Fop::Create { open: true, .. });
+            if !matches!(named, Some(Ok(_))) && opens && self.router.opens_of(link.object).0 > 0 {
+                let _ = self.router.release(caller, link.object, &Fop::Release { gfid: link.object });
+            }
+            named
+        };
+        attempt(&|naming| self.name_in_one_request(caller, naming, &label)).unwrap_or_else(|| {
+            self.transactions.retry(caller, || match attempt(&|naming| Some(self.name_in_steps(caller, naming, &label))) {
+                // The servers took this mount for dead.
+                None | Some(Err(Errno::ESTALE)) => Err(CHANGED),
+                Some(named) => named,
+            })
+        })
+    }
+
+    /// `None`: the name and the object are in two groups, or a step was refused and the others are undone.
+    fn name_in_one_request(&self, caller: &Caller, naming: &Naming, label: &[u8]) -> Option<Result<Attr, Errno>> {
+        let Naming { permit, intent, object, make, commit, .. } = naming;
+        let all = [&[permit, intent].map(|intent| (intent.record(), UNCACHED))[..], make, commit].concat();
+        let (replies, failure) = self.router.send_together(caller, &[permit.gfid, intent.gfid], &all, label)?;
+        if let ([_, _, Reply::Attr(attr), ..], None) = (&replies[..], failure) {
+            self.transactions.hand_over(caller, intent, Stage::Applied);
+            return Some(Ok(attr.clone()));
+        }
+        let e = failure.unwrap_or(Errno::EIO);
+        // A request that was repeated after a restart of the bricks fails although it took effect.
+        match self.transactions.roll_back(caller, intent, e).and_then(|()| self.router.exists(caller, intent.pointer)) {
+            Ok(true) => Some(self.router.ask_attr(caller, *object, &Fop::GetAttr { gfid: *object })),
+            Ok(false) => None,
+            Err(e) => Some(Err(e)),
+        }
+    }
+
+    fn name_in_steps(&self, caller: &Caller, naming: &Naming, label: &[u8]) -> Result<Attr, Errno> {
+        let &Naming { ref permit, ref intent, is_new, ref make, ref commit, .. } = naming;
+        self.transactions.record(caller, permit, []).inspect_err(|e| self.transactions.abandon(caller, permit, *e))?;
+        let made = if is_new {
+            // A new object can go to another group instead.
+            caller.within(OPTIONAL, || self.transactions.record_labelled(caller, intent, make.iter().cloned(), label))
+        } else {
+            // A pointer that survives a power cut must have its link, unless the whole file is gone.
+            self.transactions.record(caller, intent, make.iter().cloned().chain([sync(Gfid::FAR)]))
+        };
+        let Ok([Reply::Attr(attr), ..]) = made.as_deref() else {
+            let e = made.err().unwrap_or(Errno::EIO);
+            self.transactions.abandon(caller, permit, Errno::EIO);
+            self.transactions.abandon(caller, intent, e);
+            return Err(if is_new && e == Errno::ENOTCONN { HOME_DOWN } else { e });
+        };
+        let Err(e) = self.router.send_all(caller, permit.gfid, commit) else {
+            self.transactions.hand_over(caller, intent, Stage::Applied);
+            return Ok(attr.clone());
+        };
+        self.transactions.abandon(caller, intent, e);
+        if !is_unanswered(e) && self.router.exists(caller, intent.pointer)? { Ok(attr.clone()) } else { Err(e) }
+    }
+}
+
+/// The steps of one attempt.
+struct Naming {
+    permit: Intent,
+    intent: Intent,
+    object: Gfid,
+    /// False for a link.
+    is_new: bool,
+    /// At the object's home.
+    make: Vec<Fenced>,
+    /// At the directory's group.
+    commit: Vec<Fenced>,
+}
+
+impl Naming {
+    /// The name in `make` is replaced by the one in `FAR`.
+    fn new(link: &Link, mut make: Fop, acls: &[Fop]) -> Self {
         let id = Transaction(driver::random());
         let pointer = Pointer { own: id.gfid(link.parent.bucket(), 0x80), to: link.object, kind: link.kind };
         let permit = Intent { gfid: id.gfid(link.parent.bucket(), 0), pointer: pointer.own, part: Part::Permit(link.parent) };
@@ -115,42 +195,10 @@ impl<V: Translator> Namespace<V> {
         if let Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } | Fop::Link { parent, name, .. } = &mut make {
             (*parent, *name) = (Gfid::FAR, link.far_name(pointer.own));
         }
-        let (opens, is_new) = (matches!(make, Fop::Create { open: true, .. }), !matches!(make, Fop::Link { .. }));
-        let label = self.router.project_of(caller, link.parent)?.label();
-        self.transactions.record(caller, &permit, []).inspect_err(|e| self.transactions.abandon(caller, &permit, *e))?;
-        let steps = std::iter::once((make, token(intent.gfid))).chain(acls.iter().map(|fop| (fop.clone(), UNCACHED)));
-        // A pointer that survives a power cut must have its link, unless the whole file is gone.
-        let steps = steps.chain((!is_new).then(|| sync(Gfid::FAR)));
-        // A new object can go to another group instead.
-        let made = if is_new {
-            caller.within(OPTIONAL, || self.transactions.record_labelled(caller, &intent, steps, &label))
-        } else {
-            self.transactions.record(caller, &intent, steps)
-        };
-        let named = match made.as_deref() {
-            Ok([Reply::Attr(attr), ..]) => self.commit_name(caller, link, pointer, [&permit, &intent]).map(|()| attr.clone()),
-            _ => {
-                let e = made.err().unwrap_or(Errno::EIO);
-                self.transactions.abandon(caller, &permit, Errno::EIO);
-                self.transactions.abandon(caller, &intent, e);
-                Err(if is_new && e == Errno::ENOTCONN { HOME_DOWN } else { e })
-            }
-        };
-        if named.is_err() && opens && self.router.opens_of(link.object).0 > 0 {
-            let _ = self.router.release(caller, link.object, &Fop::Release { gfid: link.object });
-        }
-        // The servers took this mount for dead.
-        named.map(|attr| (attr, intent.gfid)).map_err(|e| if e == Errno::ESTALE { CHANGED } else { e })
-    }
-
-    fn commit_name(&self, caller: &Caller, link: &Link, pointer: Pointer, [permit, intent]: [&Intent; 2]) -> Result<(), Errno> {
-        let point = pointer.create(At { parent: link.parent, name: &link.name });
-        let Err(e) = self.router.send_all(caller, link.parent, &[(point, token(permit.gfid)), erase(permit.gfid, false)]) else {
-            self.transactions.hand_over(caller, intent, Stage::Applied);
-            return Ok(());
-        };
-        self.transactions.abandon(caller, intent, e);
-        // A request that was repeated after a restart of the bricks fails although it took effect.
-        if !is_unanswered(e) && self.router.exists(caller, pointer.own)? { Ok(()) } else { Err(e) }
+        let is_new = !matches!(make, Fop::Link { .. });
+        let make = std::iter::once((make, token(intent.gfid))).chain(acls.iter().map(|fop| (fop.clone(), UNCACHED))).collect();
+        let point = (pointer.create(At { parent: link.parent, name: &link.name }), token(permit.gfid));
+        let commit = [point, erase(permit.gfid, false)].into_iter().chain((!is_new).then(|| sync(Gfid::INTENTS))).collect();
+        Self { permit, intent, object: link.object, is_new, make, commit }
     }
 }

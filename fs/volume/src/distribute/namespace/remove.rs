@@ -7,7 +7,7 @@
 use super::Namespace;
 use crate::distribute::CHANGED;
 use crate::distribute::pointers::{At, Entry, Pointer};
-use crate::distribute::routing::requests::{Fenced, sync};
+use crate::distribute::routing::requests::{Fenced, is_unanswered, sync};
 use crate::distribute::transactions::pending::Stage;
 use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
@@ -22,7 +22,10 @@ impl<V: Translator> Namespace<V> {
     /// `Unlink` and `RmDir`.
     pub(crate) fn remove(&self, caller: &Caller, at: At<'_>, fop: &Fop) -> Result<(), Errno> {
         self.transactions.retry(caller, || {
-            match self.router.ask(caller, at.parent, fop) {
+            // The group would refuse a pointer, which the cache may know of.
+            let is_pointer =
+                caller.may_wait() && matches!(self.pointers.entry(&caller.clone().non_blocking(true), at), Ok(Entry::Elsewhere(_)));
+            match if is_pointer { Err(Errno::EREMOTE) } else { self.router.ask(caller, at.parent, fop) } {
                 Err(Errno::EREMOTE) => caller.waits()?,
                 other => return other.map(drop),
             }
@@ -56,7 +59,8 @@ impl<V: Translator> Namespace<V> {
         let home_is_up = caller.within(OPTIONAL, || {
             has_others = self.router.ask_attr(caller, file, &Fop::GetAttr { gfid: file })?.nlink > 1;
             // The name that remains may be new, and must not be lost with its group's power.
-            has_others.then(|| self.router.send(caller, file, (Fop::Fsync { gfid: file, data_only: false }, UNCACHED))).transpose()
+            let sync = |()| self.router.send(caller, file, (Fop::Fsync { gfid: file, data_only: false }, UNCACHED));
+            has_others.then(|| self.transactions.settle_for_fsync(caller, file).and_then(sync)).transpose()
         }) != Err(Errno::ENOTCONN);
         // A pointer that a power cut brings back without its link needs the intent, unless the whole file is gone: listings ask only
         // for the file.
@@ -78,13 +82,18 @@ impl<V: Translator> Namespace<V> {
         Ok(())
     }
 
+    /// If one group has both buckets, all steps are one request. What that leaves undone is sent step by step.
     fn remove_dir(&self, caller: &Caller, at: At<'_>, pointer: Pointer, intent: &Intent) -> Result<(), Errno> {
-        let is_recorded = self.record_removal(caller, intent)?;
         let remove = Fop::RmDir { parent: Gfid::FAR, name: pointer.stand(at.parent) };
-        let removed = if is_recorded {
-            self.router.ask(caller, pointer.to, &remove).map(drop)
-        } else {
-            self.router.send_all(caller, pointer.to, &[(remove, UNCACHED), sync(Gfid::FAR)]).map(drop)
+        let all = [(intent.record(), UNCACHED), (remove.clone(), UNCACHED), (at.leave(pointer.own), token(intent.gfid))];
+        let (done, failure) = self.router.send_together(caller, &[at.parent, pointer.to], &all, &[]).unwrap_or_default();
+        let unanswered = failure.filter(|e| is_unanswered(*e));
+        let is_recorded = unanswered.is_some() || !done.is_empty() || self.record_removal(caller, intent)?;
+        let removed = match unanswered {
+            _ if done.len() >= 2 => Ok(()),
+            Some(e) => Err(e),
+            None if is_recorded => self.router.ask(caller, pointer.to, &remove).map(drop),
+            None => self.router.send_all(caller, pointer.to, &[(remove, UNCACHED), sync(Gfid::FAR)]).map(drop),
         };
         if let Err(e) = removed {
             // With `ENOENT` this also removes the name, if it points to nothing.
@@ -92,7 +101,8 @@ impl<V: Translator> Namespace<V> {
             return Err(if e == Errno::ENOENT { CHANGED } else { e });
         }
         // With the token, a pointer goes only while the intent is there.
-        match self.router.send(caller, at.parent, (at.leave(pointer.own), if is_recorded { token(intent.gfid) } else { UNCACHED })) {
+        let leave = (at.leave(pointer.own), if is_recorded { token(intent.gfid) } else { UNCACHED });
+        match (done.len() < all.len()).then(|| self.router.send(caller, at.parent, leave)).transpose() {
             Ok(_) => self.transactions.hand_over(caller, intent, Stage::Applied),
             Err(e) => self.transactions.abandon(caller, intent, e),
         }

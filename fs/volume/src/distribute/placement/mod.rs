@@ -15,6 +15,7 @@ use brickraft_vocabulary::translator::Translator;
 use capacity::Capacity;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 use subtrees::Subtrees;
 use wide::Wide;
 use writers::Writers;
@@ -54,10 +55,10 @@ impl History {
         }
     }
 
-    /// An object was created in `group`, in another bucket than its parent's.
-    pub(super) fn created_elsewhere(&self, fop: &Fop, group: usize) {
+    /// An operation that `began` then has created an object in `group`, in another bucket than its parent's.
+    pub(super) fn created_elsewhere(&self, fop: &Fop, group: usize, began: Instant) {
         match *fop {
-            Fop::MkDir { gfid, .. } => self.subtrees.begin(gfid.bucket()),
+            Fop::MkDir { parent, gfid, .. } => self.subtrees.begin(parent, gfid, began),
             Fop::Create { parent, gfid, open: true, .. } => self.writers().created(gfid, parent, group),
             _ => {}
         }
@@ -89,7 +90,7 @@ impl<V: Translator> Placement<V> {
                     self.router.stripes_from().filter(|_| is_wide != Some(false)).and_then(|_| self.history.writers().loads(*parent));
                 (*parent, Gfid::directory_bucket(*parent, name), is_wide == Some(true), loads)
             }
-            Fop::MkDir { parent, gfid, .. } => (*parent, gfid.bucket(), !self.history.subtrees.keeps(*parent), None),
+            Fop::MkDir { parent, gfid, .. } => (*parent, gfid.bucket(), !self.keeps_directory(caller, *parent)?, None),
             _ => return Ok(None),
         };
         if !leaves && loads.is_none() && !self.capacity.is_full(caller, self.router.home(dir))? {

@@ -116,7 +116,7 @@ impl<V: Translator> Placement<V> {
             if let Some(grown) = self.history.wide.grown.lock().expect("no panic holds it").get_mut(&bucket) {
                 (grown.bytes, grown.checked) = (0, None);
             }
-            match self.weigh(caller, bucket) {
+            match self.router.objects_of(caller, bucket).map(|objects| self.disk_usage(caller, &objects)) {
                 Ok(weight) if weight >= room / HEAVY => dirs.into_iter().for_each(|dir| self.widen(caller, dir)),
                 Ok(_) => {}
                 Err(e) => tracing::debug!(?bucket, %e, "cannot measure the disk usage of a bucket"),
@@ -124,11 +124,11 @@ impl<V: Translator> Placement<V> {
         }
     }
 
-    /// The bytes that the files of a bucket take up.
-    fn weigh(&self, caller: &Caller, bucket: Bucket) -> Result<u64, Errno> {
-        let files = self.router.objects_of(caller, bucket)?.into_iter().filter(|(_, kind, _)| *kind == FileKind::File);
-        let answers = self.router.send_each(caller, files.map(|(gfid, ..)| (gfid, (Fop::GetAttr { gfid }, UNCACHED))).collect());
-        Ok(answers.into_iter().map(|answer| if let Ok(Reply::Attr(attr)) = answer { attr.blocks * 512 } else { 0 }).sum())
+    /// The bytes that the files among `objects` take up.
+    pub(super) fn disk_usage(&self, caller: &Caller, objects: &[(Gfid, FileKind, bool)]) -> u64 {
+        let files = objects.iter().filter(|(_, kind, _)| *kind == FileKind::File);
+        let answers = self.router.send_each(caller, files.map(|&(gfid, ..)| (gfid, (Fop::GetAttr { gfid }, UNCACHED))).collect());
+        answers.into_iter().map(|answer| if let Ok(Reply::Attr(attr)) = answer { attr.blocks * 512 } else { 0 }).sum()
     }
 
     fn widen(&self, caller: &Caller, dir: Gfid) {

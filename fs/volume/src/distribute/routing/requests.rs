@@ -14,6 +14,9 @@ use std::collections::BTreeMap;
 /// An operation and the token of the intent that it is done under, or [`UNCACHED`].
 pub(crate) type Fenced = (Fop, u64);
 
+/// The replies to the first steps of a request, and the error of the next one.
+pub(crate) type Partial = (Vec<Reply>, Option<Errno>);
+
 /// As in [`Reply::Objects`].
 type Objects = Vec<(Gfid, FileKind, bool)>;
 
@@ -73,16 +76,34 @@ impl<V: Translator> Router<V> {
 
     /// Sends those that have no reply yet.
     pub(crate) fn send_rest(&self, caller: &Caller, of: Gfid, all: &[Fenced], label: &[u8], replies: &mut Vec<Reply>) -> Result<(), Errno> {
-        self.at_home(caller, of, |number, group| {
-            let rest = &all[replies.len()..];
-            let steps: Vec<Step> = rest.iter().map(|fenced| step(fenced, label)).collect();
-            let payload = if steps.iter().any(|step| step.bytes() > 0) { label } else { &[] };
-            for ((fop, _), outcome) in rest.iter().zip(group.compound_as(caller, &steps, payload)) {
-                replies.push(outcome?.0);
-                self.note(fop, 0, number);
-            }
-            if replies.len() == all.len() { Ok(()) } else { Err(Errno::EIO) }
-        })
+        self.at_home(caller, of, |number, group| self.send_to(caller, (number, group), all, label, replies))
+    }
+
+    /// Steps for objects of several buckets in one request, up to the first that fails. `None`: `objects` are in several groups.
+    /// Unlike other requests it does not follow a bucket that has moved, but fails with `EREMCHG`.
+    pub(crate) fn send_together(&self, caller: &Caller, objects: &[Gfid], all: &[Fenced], label: &[u8]) -> Option<Partial> {
+        let home = Some(self.home(*objects.first()?)).filter(|home| objects.iter().all(|gfid| self.home(*gfid) == *home))?;
+        let mut replies = Vec::new();
+        let failure = self.group(home).and_then(|group| self.send_to(caller, (home, group), all, label, &mut replies)).err();
+        Some((replies, failure))
+    }
+
+    fn send_to(
+        &self,
+        caller: &Caller,
+        (number, group): (usize, &V),
+        all: &[Fenced],
+        label: &[u8],
+        replies: &mut Vec<Reply>,
+    ) -> Result<(), Errno> {
+        let rest = &all[replies.len()..];
+        let steps: Vec<Step> = rest.iter().map(|fenced| step(fenced, label)).collect();
+        let payload = if steps.iter().any(|step| step.bytes() > 0) { label } else { &[] };
+        for ((fop, _), outcome) in rest.iter().zip(group.compound_as(caller, &steps, payload)) {
+            replies.push(outcome?.0);
+            self.note(fop, 0, number);
+        }
+        if replies.len() == all.len() { Ok(()) } else { Err(Errno::EIO) }
     }
 
     /// Sends each operation to the group that has its gfid, many in a request, whatever becomes of the others.

@@ -12,6 +12,7 @@ use brickraft_vocabulary::gate::{GATE, Gate, Passage, Span};
 use brickraft_vocabulary::intent::{IntentTable, Refusal};
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
 use brickraft_vocabulary::project::{ProjectId, ProjectOp};
+use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
 use brickraft_vocabulary::stripe::{Head, Layout, StripeOp};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
@@ -279,13 +280,15 @@ pub struct Life {
     left: AtomicU64,
     /// The group of each request.
     asked: Mutex<Vec<usize>>,
+    /// Operations that shared a request with the one before them.
+    pub batched: AtomicU64,
 }
 
 impl Life {
     pub fn new() -> Arc<Self> {
         static HOLDS: AtomicU64 = AtomicU64::new(1);
         let hold = HOLDS.fetch_add(1, Ordering::Relaxed);
-        Arc::new(Self { hold, left: AtomicU64::new(u64::MAX), asked: Mutex::default() })
+        Arc::new(Self { hold, left: AtomicU64::new(u64::MAX), asked: Mutex::default(), batched: AtomicU64::default() })
     }
 
     /// It ends after so many more requests.
@@ -381,8 +384,15 @@ impl Client {
 }
 
 impl Translator for Client {
-    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Result<(Reply, Bytes), Errno> {
+    fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Result<(Reply, Bytes), Errno> {
+        caller.waits()?;
         self.call_late(fop, payload, None, through.fence)
+    }
+
+    fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        let outcomes = one_by_one(steps, payload, |_, fop, data, through| self.call_through_as(caller, fop, data, through));
+        self.life.batched.fetch_add(outcomes.len().saturating_sub(1) as u64, Ordering::Relaxed);
+        outcomes
     }
 
     fn lock_as(&self, _: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {

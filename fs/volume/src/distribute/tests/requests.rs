@@ -6,6 +6,7 @@ use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Names of which each directory has another home, where there are several groups, and the file's directory another than the
@@ -68,5 +69,52 @@ fn an_operation_asks_as_few_groups_however_many_there_are() {
             let (asked, steps) = cost(&mount, &fop);
             assert!(if far { asked == 2 && steps <= 20 } else { (asked, steps) == one }, "{fop:?}: {asked} groups, {steps} steps");
         }
+    }
+}
+
+#[test]
+fn operations_between_buckets_of_one_group_share_their_requests() {
+    let mount = Servers::new(2).mount();
+    let away = [1 - mount.volume.router.home(Gfid::ROOT)];
+    let [a, b, c] = ["a", "b", "c"].map(|start| name_elsewhere(&mount, "/", start, &away));
+    for op in [Op::Mkdir(format!("/{a}")), Op::Mkdir(format!("/{b}")), Op::Create(format!("/{a}/f"))] {
+        act(&mount.volume, &op).expect("made");
+    }
+    let [from, to, file] =
+        [format!("/{a}"), format!("/{b}"), format!("/{a}/f")].map(|path| walk(&mount.volume, &path).expect("there").gfid);
+    let (name, gfid) = (Bytes::from(c.clone()), Gfid::in_bucket(Gfid::directory_bucket(Gfid::ROOT, c.as_bytes()), [9; 14]));
+    // These mounts have no cache, so each also sends so many queries.
+    let operations = [
+        (Fop::MkDir { parent: Gfid::ROOT, name: name.clone(), gfid, mode: 0o755, uid: 0, gid: 0 }, 1, 1),
+        (Fop::RmDir { parent: Gfid::ROOT, name }, 1, 1),
+        (Fop::Link { gfid: file, parent: to, name: "link".into() }, 1, 1),
+        (Fop::Rename { parent: from, name: "f".into(), new_parent: to, new_name: "g".into(), flags: 0 }, 2, 2),
+    ];
+    for (fop, queries, changes) in operations {
+        mount.volume.transactions.settle_all(Duration::ZERO);
+        mount.life.batched.store(0, Ordering::Relaxed);
+        let requests = cost(&mount, &fop).1 as u64 - mount.life.batched.load(Ordering::Relaxed);
+        assert_eq!(requests, queries + changes, "{fop:?}");
+    }
+}
+
+#[test]
+fn a_burst_of_directories_stays_in_an_older_subtree_only_while_that_is_small() {
+    for (files, stays) in [(1, true), (8192, false)] {
+        let servers = Servers::new(2);
+        let (first, mount) = (servers.mount(), servers.mount());
+        act(&first.volume, &Op::Mkdir("/old".into())).expect("made");
+        (0..files).for_each(|file| act(&first.volume, &Op::Create(format!("/old/f{file}"))).expect("made"));
+        drop(first);
+        let old = walk(&mount.volume, "/old").expect("there").gfid;
+        let has_stayed = |name: usize| {
+            act(&mount.volume, &Op::Mkdir(format!("/old/{name}"))).expect("made");
+            walk(&mount.volume, &format!("/old/{name}")).expect("there").gfid.bucket() == old.bucket()
+        };
+        let stayed: Vec<bool> = (0..400).map(has_stayed).collect();
+        let count = |some: &[bool]| some.iter().filter(|stayed| **stayed).count();
+        // A name's own hash may be that bucket.
+        assert!(count(&stayed[..30]) < 3, "the first ones are spread");
+        assert_eq!(count(&stayed) > 10, stays, "{files} files");
     }
 }

@@ -6,6 +6,8 @@
 //! 3. **Apply.** Each group removes or renames what had its locked name, and drops its intent. The primary intent is marked done.
 //! 4. In the background the other groups sync, and the primary intent is removed.
 //!
+//! If one group has all buckets, step 1 is one request, and steps 2 and 3 are another.
+//!
 //! An intent has all that its group needs for step 3, so [`super::resolve`] can go on from any point. Percolator (Peng and Dabek, OSDI
 //! 2010) uses a primary lock in the same way.
 
@@ -18,7 +20,7 @@ use crate::support::timeouts::OPTIONAL;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, RENAME_EXCHANGE, RENAME_NOREPLACE, Reply, if_any};
-use brickraft_vocabulary::intent::{Intent, Part, Slot, Transaction, intent_name, primary_of, token};
+use brickraft_vocabulary::intent::{Holder, Intent, Part, Slot, Transaction, UNCACHED, intent_name, primary_of, token};
 use brickraft_vocabulary::pointer::{bucket_of_name, far_name, passing_name};
 use brickraft_vocabulary::translator::Translator;
 
@@ -70,62 +72,125 @@ fn steps(intent: &Intent, slot: &Slot, committed: bool) -> Vec<Fenced> {
     steps.into_iter().map(|fop| (fop, token(intent.gfid))).collect()
 }
 
+/// What follows the record of an intent: it checks the name, and stages what replaces it.
+fn preparation(intent: &Intent, staged: &[Pointer]) -> Vec<Fenced> {
+    let Some(slot) = intent.slot() else { return Vec::new() };
+    let replaced = expected_holder(intent).filter(|holder| holder.is_dir && holder.next.is_none());
+    let pointer = staged.iter().find(|pointer| Some(pointer.own) == slot.staged);
+    let steps = [
+        expected_holder(intent).map(|_| Fop::Lookup { parent: slot.parent, name: slot.name.clone() }),
+        replaced.map(|dir| Fop::ReadDir { gfid: dir.gfid, cookie: 0, bytes: 1, plus: false }),
+        pointer.map(|pointer| pointer.create(At { parent: Gfid::FAR, name: &passing_name(pointer.own) })),
+    ];
+    steps.into_iter().flatten().map(|fop| (fop, token(intent.gfid))).collect()
+}
+
+fn expected_holder(intent: &Intent) -> Option<Holder> {
+    intent.slot()?.holder.filter(|_| !Mutation::TwoCommitPoints.is_on())
+}
+
+/// Checks the replies to a [`preparation`]. False: the name is that of a directory that is to go, and is not empty.
+fn check_preparation(intent: &Intent, replies: &[Reply]) -> Result<bool, Errno> {
+    if expected_holder(intent).is_some_and(|holder| replies.first().and_then(Reply::object) != Some(holder.gfid)) {
+        return Err(CHANGED);
+    }
+    Ok(!replies.iter().any(|reply| matches!(reply, Reply::Entries { entries, .. } if !entries.is_empty())))
+}
+
+/// Whether an intent has to be synced before the commit. Within one bucket the journal keeps the order.
+fn is_in_other_bucket(intent: &Intent) -> bool {
+    intent.gfid.bucket() != intent.pointer.bucket()
+}
+
 impl<V: Translator> Transactions<V> {
     /// `check` runs with a token of the transaction while all names are locked, and may still refuse it.
     pub(crate) fn transact(&self, caller: &Caller, plan: Plan, check: impl Fn(u64) -> Result<(), Errno>) -> Result<(), Errno> {
         let intents = plan.intents();
-        let (primary, mut recorded, mut is_empty) = (&intents[0], 0, true);
-        let prepared = intents.iter().try_for_each(|intent| {
-            self.pending.begin(intent);
-            recorded += 1;
-            self.prepare(caller, intent, &plan.staged).map(|empty| is_empty &= empty)
-        });
-        let refusal = prepared.and_then(|()| check(token(primary.gfid))).err().or((!is_empty).then_some(Errno::ENOTEMPTY));
-        if let Some(e) = refusal {
+        let (primary, (recorded, prepared)) = (&intents[0], self.prepare(caller, &intents, &plan.staged));
+        let checked = prepared.and_then(|is_empty| check(token(primary.gfid)).and(is_empty.then_some(()).ok_or(Errno::ENOTEMPTY)));
+        if let Err(e) = checked {
             self.finish(caller, &intents[..recorded], false);
-            return Err(if e == Errno::ESTALE { CHANGED } else { e });
+            return Err(if matches!(e, Errno::ESTALE | Errno::EREMCHG) { CHANGED } else { e });
         }
-        let spans_buckets = intents.iter().any(|intent| intent.gfid.bucket() != primary.gfid.bucket());
-        let durable = (spans_buckets && !Mutation::RemoveBeforeDurable.is_on()).then(|| sync(Gfid::FAR));
-        let commit: Vec<Fenced> = [(install(&plan.slots[0], plan.staged[0].own), token(primary.gfid))].into_iter().chain(durable).collect();
-        let failure = self.router.send_all(caller, primary.gfid, &commit).err();
-        let outcome = match failure {
-            None => Ok(true),
-            Some(e) if is_unanswered(e) => Err(e),
-            Some(_) => self.decide(caller, primary.pointer),
-        };
+        let Err(failure) = self.commit(caller, &plan, &intents) else { return Ok(()) };
+        let outcome = if is_unanswered(failure) { Err(failure) } else { self.decide(caller, primary.pointer) };
         let committed = outcome.inspect_err(|_| intents.iter().for_each(|intent| self.hand_over(caller, intent, Stage::InDoubt)))?;
         self.finish(caller, &intents, committed);
-        match failure.filter(|_| !committed) {
-            None => Ok(()),
+        match failure {
+            _ if committed => Ok(()),
             // The next attempt finds out whether that is the caller's answer. Servers abort by removing the staged pointer.
-            Some(Errno::ESTALE | Errno::EEXIST) => Err(CHANGED),
-            Some(Errno::ENOENT) if self.router.exists(caller, plan.slots[0].parent)? => Err(CHANGED),
-            Some(e) => Err(e),
+            Errno::ESTALE | Errno::EEXIST | Errno::EREMCHG => Err(CHANGED),
+            Errno::ENOENT if self.router.exists(caller, plan.slots[0].parent)? => Err(CHANGED),
+            e => Err(e),
         }
     }
 
-    /// Locks a name, and checks that it still is what the plan says. False: it is a directory that is to go, and is not empty.
-    fn prepare(&self, caller: &Caller, intent: &Intent, staged: &[Pointer]) -> Result<bool, Errno> {
-        let (slot, token) = (intent.slot().ok_or(Errno::EINVAL)?, token(intent.gfid));
-        let holder = slot.holder.filter(|_| !Mutation::TwoCommitPoints.is_on());
-        let replaced = holder.filter(|holder| holder.is_dir && holder.next.is_none());
-        let pointer = staged.iter().find(|pointer| Some(pointer.own) == slot.staged);
-        let steps = [
-            holder.map(|_| Fop::Lookup { parent: slot.parent, name: slot.name.clone() }),
-            replaced.map(|dir| Fop::ReadDir { gfid: dir.gfid, cookie: 0, bytes: 1, plus: false }),
-            pointer.map(|pointer| pointer.create(At { parent: Gfid::FAR, name: &passing_name(pointer.own) })),
-            // Within one bucket the journal keeps the order.
-            (intent.gfid.bucket() != intent.pointer.bucket()).then(|| sync(Gfid::INTENTS).0),
-        ];
-        let replies = match self.record(caller, intent, steps.into_iter().flatten().map(|fop| (fop, token))) {
-            Err(Errno::ENOENT) => return Err(CHANGED),
-            replies => replies?,
-        };
-        if holder.is_some_and(|holder| replies.first().and_then(Reply::object) != Some(holder.gfid)) {
-            return Err(CHANGED);
+    /// Locks the names, and checks that they still are what the plan says. Returns how many intents may have been recorded, and the
+    /// result of [`check_preparation`].
+    fn prepare(&self, caller: &Caller, intents: &[Intent], staged: &[Pointer]) -> (usize, Result<bool, Errno>) {
+        if let Some(prepared) = self.prepare_in_one_request(caller, intents, staged) {
+            // If the request was repeated, it may have got further the first time.
+            return (intents.len(), prepared);
         }
-        Ok(!replies.iter().any(|reply| matches!(reply, Reply::Entries { entries, .. } if !entries.is_empty())))
+        let mut recorded = 0;
+        let prepared = intents.iter().try_fold(true, |is_empty, intent| {
+            self.pending.begin(intent);
+            recorded += 1;
+            let steps = preparation(intent, staged).into_iter().chain(is_in_other_bucket(intent).then(|| sync(Gfid::INTENTS)));
+            let replies = self.record(caller, intent, steps).map_err(|e| if e == Errno::ENOENT { CHANGED } else { e })?;
+            Ok(check_preparation(intent, &replies)? && is_empty)
+        });
+        (recorded, prepared)
+    }
+
+    /// `None`: the names are in several groups, or theirs has no directory for intents yet.
+    fn prepare_in_one_request(&self, caller: &Caller, intents: &[Intent], staged: &[Pointer]) -> Option<Result<bool, Errno>> {
+        let (mut all, mut parts) = (Vec::new(), Vec::new());
+        for intent in intents {
+            all.push((intent.record(), UNCACHED));
+            let start = all.len();
+            all.extend(preparation(intent, staged));
+            parts.push(start..all.len());
+            self.pending.begin(intent);
+        }
+        all.extend(intents.iter().any(is_in_other_bucket).then(|| sync(Gfid::INTENTS)));
+        let gfids: Vec<Gfid> = intents.iter().map(|intent| intent.gfid).collect();
+        let check = |replies: &[Reply]| {
+            let mut each = intents.iter().zip(parts);
+            each.try_fold(true, |is_empty, (intent, part)| Ok(check_preparation(intent, &replies[part])? && is_empty))
+        };
+        match self.router.send_together(caller, &gfids, &all, &[]) {
+            Some((replies, None)) => Some(check(&replies)),
+            Some((replies, Some(Errno::ENOENT))) if !replies.is_empty() => Some(Err(CHANGED)),
+            Some((_, Some(e))) if e != Errno::ENOENT => Some(Err(e)),
+            _ => {
+                gfids.iter().for_each(|gfid| self.pending.end(*gfid));
+                None
+            }
+        }
+    }
+
+    /// Commits and applies. The request of the commit also applies the primary intent, and the others if one group has them all.
+    /// After an error only [`Self::decide`] can tell the outcome.
+    fn commit(&self, caller: &Caller, plan: &Plan, intents: &[Intent]) -> Result<(), Errno> {
+        let (primary, others) = intents.split_first().ok_or(Errno::EINVAL)?;
+        let durable = (others.iter().any(is_in_other_bucket) && !Mutation::RemoveBeforeDurable.is_on()).then(|| sync(Gfid::FAR));
+        let request = |applied: &[Intent]| -> Vec<Fenced> {
+            let applying = applied.iter().zip(&plan.slots).rev().flat_map(|(intent, slot)| steps(intent, slot, true));
+            [(install(&plan.slots[0], plan.staged[0].own), token(primary.gfid))]
+                .into_iter()
+                .chain(durable.clone())
+                .chain(applying)
+                .collect()
+        };
+        let gfids: Vec<Gfid> = intents.iter().map(|intent| intent.gfid).collect();
+        match self.router.send_together(caller, &gfids, &request(intents), &[]) {
+            Some((_, Some(e))) => return Err(e),
+            Some(_) => others.iter().for_each(|intent| self.pending.end(intent.gfid)),
+            None => self.router.send_all(caller, primary.gfid, &request(&intents[..1])).map(|_| self.finish(caller, others, true))?,
+        }
+        self.hand_over(caller, primary, Stage::Applied);
+        Ok(())
     }
 
     /// Applies an outcome that is certain. What a group does not answer in time is left to the background.

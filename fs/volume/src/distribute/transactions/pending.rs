@@ -178,6 +178,12 @@ impl<V: Translator> Transactions<V> {
         }
     }
 
+    /// The same before another attempt with the same object. It fails unless the intent is gone, which could otherwise undo that attempt.
+    pub(crate) fn roll_back(&self, caller: &Caller, intent: &Intent, e: Errno) -> Result<(), Errno> {
+        let resolved = if is_unanswered(e) { Err(e) } else { self.resolve(caller, intent, Stage::InDoubt) };
+        resolved.inspect_err(|_| self.hand_over(caller, intent, Stage::InDoubt))
+    }
+
     /// Resolves the `wanted` intents now.
     pub(crate) fn settle(&self, caller: &Caller, wanted: impl Fn(&Intent) -> bool) -> Result<(), Errno> {
         let intents = if self.pending.len() == 0 { Vec::new() } else { self.pending.select(wanted) };
