@@ -95,7 +95,6 @@ fn concurrent_readers_use_both_copies_and_see_no_old_data() {
     };
     fill(1);
     files.iter().for_each(|file| assert_holds(file, 1));
-    assert_eq!(counted(&lab.hosts[secondary], READ, &[]), 0.0, "a single reader stays with the primary");
     use_secondary(&lab, 1);
 
     // The secondary misses a change, and wakes up without knowing that.
@@ -108,6 +107,17 @@ fn concurrent_readers_use_both_copies_and_see_no_old_data() {
     use_secondary(&lab, 3);
     lab.hosts[secondary].kill();
     read_at_once(3);
+}
+
+#[test]
+fn a_reader_of_one_file_at_a_time_uses_both_copies() {
+    const FILES: usize = 40;
+    let lab = Lab::with_volume();
+    let [writer, reader] = [0, 2].map(|host| lab.hosts[host].mount("h3,h1,h2", "rep", "mnt"));
+    (0..FILES).for_each(|n| fs::write(writer.join(n.to_string()), vec![n as u8; BYTES / 2]).expect("write"));
+    (0..FILES).for_each(|n| assert!(fs::read(reader.join(n.to_string())).expect("read") == vec![n as u8; BYTES / 2]));
+    let served = [0, 1].map(|host| counted(&lab.hosts[host], "brickraft_brick_read_bytes_total", &[]));
+    assert!(served.iter().all(|bytes| *bytes > 0.0), "{served:?}");
 }
 
 #[test]

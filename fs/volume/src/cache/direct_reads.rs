@@ -5,8 +5,9 @@
 //! the primary's order, and is answered in the present epoch only: every brick that is in sync in that epoch has the file as it is then.
 //! From then on, one that still acts in that epoch may answer.
 //!
-//! The first read also chooses the file's copy: the one at which this mount has the fewest reads in flight. The file stays with it, so that
-//! only one disk reads ahead, unless it is striped.
+//! The first read also chooses the file's copy: the one at which this mount has the fewest reads in flight. Among equal ones each mount
+//! chooses differently, so that many mounts which read the same files use all copies. The file stays with its copy, so that only one disk
+//! reads ahead, unless it is striped.
 //! If the primary is busy, it is asked for a byte past the end of the file. That proves the same and updates
 //! the access time, but reads no data from its disk.
 //!
@@ -59,7 +60,7 @@ fn is_leased(cache: &MetadataCache, range @ (gfid, ..): Range) -> bool {
 struct Load(HashMap<(BrickId, Gfid), usize>);
 
 impl Load {
-    /// This mount's reads in flight at a brick. Those of `file` do not count: read-ahead alone is no reason to leave the primary.
+    /// This mount's reads in flight at a brick. Those of `file` do not count: read-ahead alone is no reason to leave its copy.
     fn other_reads_at(&self, brick: BrickId, file: Gfid) -> usize {
         self.0.iter().filter(|((at, gfid), _)| *at == brick && *gfid != file).map(|(_, count)| count).sum()
     }
@@ -78,11 +79,13 @@ impl Load {
 pub(super) struct Reader<V> {
     writeback: Arc<WriteBack<V>>,
     load: Mutex<Load>,
+    /// Decides among copies with the same load.
+    seed: usize,
 }
 
 impl<V: LeaseClient> Reader<V> {
     pub(super) fn new(writeback: Arc<WriteBack<V>>) -> Arc<Self> {
-        Arc::new(Self { writeback, load: Mutex::default() })
+        Arc::new(Self { writeback, load: Mutex::default(), seed: brickraft_driver::random::<u16>().into() })
     }
 
     fn load(&self) -> MutexGuard<'_, Load> {
@@ -157,7 +160,9 @@ impl<V: LeaseClient> Reader<V> {
         };
         let brick = {
             let load = self.load();
-            sources.bricks.iter().copied().min_by_key(|brick| load.other_reads_at(*brick, gfid)).unwrap_or(sources.primary)
+            let first = (self.seed + usize::from(gfid.0[15])) % sources.bricks.len();
+            let bricks = sources.bricks.iter().copied().cycle().skip(first).take(sources.bricks.len());
+            bricks.min_by_key(|brick| load.other_reads_at(*brick, gfid)).unwrap_or(sources.primary)
         };
         let is_vouched = || self.writeback.leased_state().is_some_and(|state| self.plan_read(&state, &sources, range).is_some());
         if (brick != sources.primary || is_chunk(gfid))
