@@ -1,6 +1,6 @@
 //! The cache under leases on single objects: what a recall drops, which changes may be deferred, and what the kernel may keep.
 
-use super::{Accuracy, MetadataCache};
+use super::{Accuracy, MetadataCache, Progress};
 use brickraft_driver as driver;
 use brickraft_driver::mutation::LeaseMutation;
 use brickraft_vocabulary::caller::Caller;
@@ -49,6 +49,7 @@ impl MetadataCache {
             object.has_size &= object.attr.as_ref().is_some_and(|attr| range.end <= attr.size);
             (object.vouched, object.page_mtime, object.page_epoch, object.is_new, object.was_opened, object.was_read) = Default::default();
             (object.dir.is_whole, object.dir.next, object.dir.order, object.dir.made, object.dir.misses) = Default::default();
+            object.dir.with_attrs = Progress::Start;
         }
     }
 

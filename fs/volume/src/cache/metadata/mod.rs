@@ -8,6 +8,7 @@ mod pages;
 mod requests;
 mod shown;
 mod tree_order;
+mod writes;
 
 use crate::cache::leases::holdings::Holdings;
 use crate::cache::leases::holdings::LeaseScope;
@@ -49,6 +50,8 @@ pub(crate) struct MetadataCache {
     objects: HashMap<Gfid, Object>,
     /// How many requests that change an object are under way.
     changing: HashMap<Gfid, usize>,
+    /// How many of those are writes.
+    writing: HashMap<Gfid, usize>,
     /// Whose cookies the listings have.
     order: Order,
     /// Scratch entry for results that must not be cached.
@@ -81,6 +84,8 @@ pub(crate) struct Object {
     born: u64,
     /// The last change that began or ended.
     changed: u64,
+    /// The last one that was no write.
+    changed_otherwise: u64,
     attr: Option<Attr>,
     accuracy: Accuracy,
     /// The size is current whatever `accuracy` says, because the lease has covered the content past the end since it was learned.
@@ -160,6 +165,18 @@ struct Dir {
     made: u32,
     /// Names that were looked up and not known.
     misses: u32,
+    /// How far it was listed with attributes.
+    with_attrs: Progress,
+}
+
+/// How far a listing has got.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Progress {
+    #[default]
+    Start,
+    /// The cookie of its last entry.
+    After(u64),
+    End,
 }
 
 /// What a name stands for.
@@ -236,7 +253,7 @@ impl MetadataCache {
             self.scrap = Object::default();
             return &mut self.scrap;
         };
-        let new = || Object { born: self.time, changed: since, ..Object::default() };
+        let new = || Object { born: self.time, changed: since, changed_otherwise: since, ..Object::default() };
         let object = self.objects.entry(gfid).or_insert_with(new);
         if object.born < since {
             self.names -= object.dir.names.len();
@@ -256,7 +273,7 @@ impl MetadataCache {
         let time = self.time;
         self.shown.changes(gfid);
         let object = self.entry(gfid);
-        (object.changed, object.attr, object.is_synced) = (time, None, false);
+        (object.changed, object.changed_otherwise, object.attr, object.is_synced) = (time, time, None, false);
         time
     }
 
@@ -540,7 +557,14 @@ impl MetadataCache {
         let dir = &mut self.leased_entry(dir, &Parts::CONTENT)?.dir;
         dir.misses = dir.misses.saturating_add(1);
         let is_time = dir.misses == MISSES || dir.misses.is_multiple_of(MISSES_MORE);
-        (is_time && !dir.is_whole && dir.misses < MISSES_MAX).then(|| dir.next.unwrap_or(0))
+        let cookie = match dir.with_attrs {
+            _ if !dir.is_whole => dir.next.unwrap_or(0),
+            // The names are known, but a lookup needs the attributes too.
+            Progress::Start => 0,
+            Progress::After(cookie) => cookie,
+            Progress::End => return None,
+        };
+        (is_time && dir.misses < MISSES_MAX).then_some(cookie)
     }
 }
 

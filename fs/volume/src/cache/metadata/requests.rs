@@ -1,6 +1,7 @@
 //! What a request does to what is known when it begins, and what is learnt from its answers.
 
-use super::{Link, MetadataCache, Name, far_object};
+use super::writes::written_by;
+use super::{Link, MetadataCache, Name, Progress, far_object};
 use crate::support::counts::count_down;
 use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
@@ -30,6 +31,8 @@ pub(crate) struct Begun {
     named: Vec<Gfid>,
     /// What stands behind the names that it takes or moves. `None`: it may be anything.
     behind: Vec<Option<Gfid>>,
+    /// The file, if it only writes to that.
+    written: Option<Gfid>,
     /// What its renames move.
     moved: Vec<Option<Name>>,
     /// See [`MetadataCache::begin_transfer`].
@@ -45,7 +48,7 @@ impl Begun {
 impl MetadataCache {
     /// A request begins. Changes are noted when they begin and when they end.
     pub(crate) fn begin(&mut self, steps: &[Step]) -> Begun {
-        let mut begun = Begun::default();
+        let mut begun = Begun { written: written_by(steps), ..Begun::default() };
         for step in steps {
             if let Step::DropSetId { gfid, .. } = step {
                 begun.named.push(*gfid);
@@ -81,7 +84,12 @@ impl MetadataCache {
             self.forget();
         }
         for gfid in begun.changes() {
-            self.touch(gfid);
+            if begun.written == Some(gfid) {
+                self.touch_for_write(gfid);
+                *self.writing.entry(gfid).or_default() += 1;
+            } else {
+                self.touch(gfid);
+            }
             // Direct reads in flight may show a part of the change.
             self.vouch(gfid, None);
             *self.changing.entry(gfid).or_default() += 1;
@@ -107,8 +115,17 @@ impl MetadataCache {
 
     /// A request has ended without a lease, so the cache is emptied.
     pub(crate) fn abandon(&mut self, begun: &Begun) {
-        begun.changes().for_each(|gfid| count_down(&mut self.changing, gfid));
+        self.count_ended(begun);
         self.forget();
+    }
+
+    fn count_ended(&mut self, begun: &Begun) {
+        for gfid in begun.changes() {
+            count_down(&mut self.changing, gfid);
+            if begun.written == Some(gfid) {
+                count_down(&mut self.writing, gfid);
+            }
+        }
     }
 
     /// Takes the leases that came with a request's reply. To be called before [`Self::end`].
@@ -145,7 +162,7 @@ impl MetadataCache {
     /// It has ended; `now` is the servers' time, if reads update access times. Outcomes beyond `steps` have the attributes
     /// of the directories that it has changed.
     pub(crate) fn end(&mut self, steps: &[Step], outcomes: &[Outcome], begun: Begun, now: Option<TimeSpec>) {
-        begun.changes().for_each(|gfid| count_down(&mut self.changing, gfid));
+        self.count_ended(&begun);
         let attrs =
             outcomes.iter().skip(steps.len()).filter_map(|outcome| if let Ok((Reply::Attr(dir), _)) = outcome { Some(dir) } else { None });
         let dirs: Vec<_> = attrs.filter(|dir| self.holds_for(dir.gfid, &Parts::PERMISSIONS, begun.asked)).collect();
@@ -166,7 +183,7 @@ impl MetadataCache {
         for (step, outcome) in steps.iter().zip(outcomes.iter().chain(std::iter::repeat(&unknown))) {
             let Some(fop) = step.fop() else { continue };
             if let Some((gfid, _)) = fop.effects().change() {
-                self.end_change(fop, gfid, outcome, begun.asked);
+                self.end_change(fop, gfid, outcome, begun.asked, begun.written == Some(gfid));
             } else if let Some(names) = fop.effects().name_change() {
                 let moved = if matches!(names, NameChange::Move(..)) { moved.next().flatten() } else { None };
                 self.end_names(fop, &names, outcome, moved, begun.asked);
@@ -202,8 +219,9 @@ impl MetadataCache {
         is_current
     }
 
-    fn end_change(&mut self, fop: &Fop, gfid: Gfid, outcome: &Outcome, began: u64) {
-        let (alone, time) = (self.holds_for(gfid, &Parts::PERMISSIONS, began), self.touch(gfid));
+    fn end_change(&mut self, fop: &Fop, gfid: Gfid, outcome: &Outcome, began: u64, is_write: bool) {
+        let alone = self.holds_for(gfid, &Parts::PERMISSIONS, began);
+        let time = if is_write { self.touch_for_write(gfid) } else { self.touch(gfid) };
         let object = self.entry(gfid);
         object.layout.take_if(|(layout, _)| match fop {
             _ if outcome.is_err() => true,
@@ -215,6 +233,7 @@ impl MetadataCache {
             (Fop::SetAttr { .. } | Fop::Stripe { .. }, Ok((Reply::Attr(attr), _))) | (_, Ok((Reply::Written { attr, .. }, _))) if alone => {
                 self.learn_attr(attr, time);
             }
+            (_, Ok((Reply::Attr(attr) | Reply::Written { attr, .. }, _))) if is_write => self.learn_permissions(attr, began),
             _ => {}
         }
         if matches!(fop, Fop::SetXattr { .. } | Fop::RemoveXattr { .. } | Fop::SetAttr { .. }) {
@@ -380,6 +399,10 @@ impl MetadataCache {
                 self.learn_attr(attr, asked);
             }
         }
+        let progress = &mut self.entry(dir).dir.with_attrs;
+        if plus && *progress == if cookie == 0 { Progress::Start } else { Progress::After(cookie) } {
+            *progress = entries.last().filter(|_| !end).map_or(Progress::End, |last| Progress::After(last.cookie));
+        }
         let learn_names = |cache: &mut Self| {
             for entry in entries {
                 let link = match &entry.attr {
@@ -473,6 +496,23 @@ mod tests {
             });
             assert_eq!(cache.attr(FILE, Accuracy::Exact).is_some(), is_cached);
             assert!(cache.name(DIR, &NAME).is_some());
+        }
+    }
+
+    #[test]
+    fn a_write_that_only_other_writes_overlap_tells_the_permissions() {
+        let write = Fop::Write { gfid: FILE, offset: 0 };
+        let truncate = Fop::SetAttr { gfid: FILE, set: SetAttr { size: Some(0), ..SetAttr::default() } };
+        for (other, is_known) in [(write.clone(), true), (truncate, false)] {
+            for has_ended in [false, true] {
+                let (mut cache, other) = (MetadataCache::default(), [Step::plain(other.clone())]);
+                let mut running = Some(cache.begin(&other));
+                ask(&mut cache, write.clone(), Reply::Written { len: 1, attr: file(1) }, |cache, _| {
+                    running.take_if(|_| has_ended).into_iter().for_each(|begun| cache.end(&other, &[plain(Reply::Done)], begun, None));
+                });
+                assert_eq!(cache.attr(FILE, Accuracy::Permissions).is_some(), is_known, "{other:?}");
+                assert!(cache.attr(FILE, Accuracy::Approximate).is_none() && !cache.leases_content(FILE, 0..2), "its size may be outdated");
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! The order in which a depth-first walk visits the cached listings.
 
-use super::{MetadataCache, Name};
+use super::{MISSES, MetadataCache, Name};
 use brickraft_vocabulary::fop::{DirEntry, FileKind, Gfid};
 
 impl MetadataCache {
@@ -22,6 +22,12 @@ impl MetadataCache {
     pub(crate) fn siblings(&self, gfid: Gfid) -> Option<impl Iterator<Item = Gfid>> {
         let (dir, _) = self.object(gfid)?.position?;
         Some(self.object(dir)?.dir.order.as_ref()?.iter().filter_map(move |(_, name)| Some(self.name(dir, name)?.gfid)))
+    }
+
+    /// Whether `gfid` was last listed in a directory whose names a process looks up, instead of listing them.
+    pub(crate) fn is_listed_for_lookups(&self, gfid: Gfid) -> bool {
+        let dir = self.object(gfid).and_then(|object| self.object(object.position?.0));
+        dir.is_some_and(|dir| dir.dir.misses >= MISSES)
     }
 
     /// The objects that a walk reaches after `start`, within `steps` steps. It skips directories whose listings are not cached.

@@ -36,6 +36,10 @@ const FILES_MAX: usize = LATE_MAX / 2;
 const LOOKS_MAX: usize = 1024;
 /// Each hit allows one file to wait unread. This bounds what is fetched in vain when a reader changes its pattern.
 const HITS_MAX: usize = 2 * FILES_MAX;
+/// A process that names files without listing their directory may need few of them. So many may wait unread then, and so many more for
+/// each hit.
+const GUESSES_MAX: usize = 64;
+const GUESSES_PER_HIT: usize = 4;
 /// The background thread starts after this many cache hits.
 const SCAN_FROM: usize = 16;
 /// The background thread pauses while this many prefetched bytes are unread.
@@ -140,7 +144,11 @@ impl State {
         let misses = self.fetched.misses.filter(goes_on).map_or(1, |(_, misses)| (misses + 1).min(FILES_MAX));
         self.fetched.misses = Some((listed[0], misses));
         let others = listed[at + 1..].iter().chain(&listed[..at]).take(LOOKS_MAX).filter_map(|other| self.unread(cache, *other, bytes_max));
-        Some(self.one_request(std::iter::once((gfid, size)).chain(others).take(4 * misses.saturating_sub(ONE_BY_ONE))))
+        let mut count = 4 * misses.saturating_sub(ONE_BY_ONE);
+        if cache.is_listed_for_lookups(gfid) {
+            count = count.min((GUESSES_MAX + GUESSES_PER_HIT * self.fetched.hits).saturating_sub(self.fetched.files.len()));
+        }
+        Some(self.one_request(std::iter::once((gfid, size)).chain(others).take(count)))
     }
 
     /// A small file that nobody has asked the servers for, with its size.

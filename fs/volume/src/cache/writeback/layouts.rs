@@ -57,7 +57,7 @@ impl State {
                 let starts_unit = end.div_ceil(UNIT) > attr.size.div_ceil(UNIT);
                 let stays_synced = end <= attr.size && self.cache.object(gfid)?.is_synced;
                 let attr = Attr { size: attr.size.max(end), mtime: time, ctime: next_ctime(&attr, time), ..attr };
-                let changed = self.cache.predict(attr.clone(), accuracy);
+                let changed = self.cache.predict_write(attr.clone(), accuracy);
                 if stays_synced {
                     self.cache.learn_synced(gfid, changed);
                 }

@@ -279,7 +279,7 @@ impl State {
             (attr.blocks, Accuracy::Approximate)
         };
         let attr = Attr { size, blocks, mtime: time, ctime: next_ctime(attr, time), ..attr.clone() };
-        let changed = self.cache.predict(attr.clone(), self.cache.accuracy(gfid).min(accuracy));
+        let changed = self.cache.predict_write(attr.clone(), self.cache.accuracy(gfid).min(accuracy));
         if offset.is_none() {
             self.cache.expire_pages(gfid);
         }
