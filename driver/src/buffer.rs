@@ -2,20 +2,32 @@
 //!
 //! malloc returns its free memory to the kernel whenever a stream pauses. Each page of the next payload would then cost a fault.
 //! It also reuses a block only within one of its arenas, so the threads of a mount would each keep their own peak.
+//! So the pool keeps its memory, until [`release_if_idle`] finds it unused.
 //! A brick can also write these buffers with `O_DIRECT`, and each is then one segment of one request to the disk instead of 256.
 
+use crate::memory;
 use memmap2::{Advice, MmapMut};
 use std::ops::Deref;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 /// The size of a stream's payloads.
 const BUFFER_BYTES: usize = 1 << 20;
 /// Buffers of a process: a mount's read-ahead, and what it writes to two groups. Only those that were used take memory.
 const BUFFERS_MAX: usize = 128;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// After this long without use, the pool gives its memory back.
+const IDLE_MAX: Duration = Duration::from_secs(3);
 
-/// The free buffers. The last one is used first.
-struct Pool(Mutex<Vec<&'static mut [u8]>>);
+struct Pool(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The last one is used first.
+    free: Vec<&'static mut [u8]>,
+    /// When a buffer has last returned. `None`: the free ones take no memory.
+    used: Option<Instant>,
+}
 
 impl Pool {
     /// Its memory is never unmapped. The pool is empty if there is none.
@@ -25,17 +37,33 @@ impl Pool {
         let _ = memory.advise(Advice::HugePage);
         let memory = &mut Box::leak(Box::new(memory))[..];
         let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
-        Self(Mutex::new(
-            memory[start..].as_chunks_mut::<BUFFER_BYTES>().0.iter_mut().take(BUFFERS_MAX).rev().map(|buffer| &mut buffer[..]).collect(),
-        ))
+        let buffers = memory[start..].as_chunks_mut::<BUFFER_BYTES>().0.iter_mut().take(BUFFERS_MAX);
+        Self(Mutex::new(State { free: buffers.rev().map(|buffer| &mut buffer[..]).collect(), used: None }))
     }
 
-    fn free(&self) -> MutexGuard<'_, Vec<&'static mut [u8]>> {
+    fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Frees the pages of the free buffers if none was used for `idle`. Returns whether there were any.
+    fn release(&self, idle: Duration) -> bool {
+        let mut state = self.state();
+        let is_due = state.used.take_if(|used| used.elapsed() >= idle).is_some();
+        if is_due {
+            state.free.iter_mut().for_each(|buffer| memory::discard(buffer));
+        }
+        is_due
     }
 }
 
 static POOL: LazyLock<Pool> = LazyLock::new(Pool::new);
+
+/// Gives back the memory that large transfers have left in the pool and in the heap, once they have ended. To be called periodically.
+pub fn release_if_idle() {
+    if LazyLock::get(&POOL).is_some_and(|pool| pool.release(IDLE_MAX)) {
+        memory::trim_heap();
+    }
+}
 
 /// Bytes in a buffer of the pool, or else on the heap.
 #[derive(Debug, Default)]
@@ -50,7 +78,7 @@ impl Buffer {
     /// would be wasted, which flow control does not count.
     #[must_use]
     pub fn take(len: usize) -> Option<Self> {
-        let memory = (BUFFER_BYTES / 8 * 7..=BUFFER_BYTES).contains(&len).then(|| POOL.free().pop())??;
+        let memory = (BUFFER_BYTES / 8 * 7..=BUFFER_BYTES).contains(&len).then(|| POOL.state().free.pop())??;
         Some(Self { pooled: Some((memory, len)), heap: Vec::new() })
     }
 
@@ -107,7 +135,9 @@ impl AsMut<[u8]> for Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         if let Some((memory, _)) = self.pooled.take() {
-            POOL.free().push(memory);
+            let mut pool = POOL.state();
+            pool.free.push(memory);
+            pool.used = Some(Instant::now());
         }
     }
 }
@@ -133,5 +163,11 @@ mod tests {
             assert_eq!(Buffer::for_overwrite(BUFFER_BYTES).len(), BUFFER_BYTES);
         }
         assert!(Buffer::take(BUFFER_BYTES / 2).is_none());
+
+        let [held, freed] = [(); 2].map(|()| Buffer::concat(&[&data[1..]]));
+        drop(freed);
+        assert_eq!([Duration::MAX, Duration::ZERO, Duration::ZERO].map(|idle| POOL.release(idle)), [false, true, false]);
+        assert!(*held == data[1..], "a buffer in use keeps its content");
+        assert!(Buffer::for_overwrite(BUFFER_BYTES).iter().all(|byte| *byte == 0), "a free one has lost its pages");
     }
 }

@@ -15,6 +15,7 @@ pub mod collections;
 #[doc(hidden)]
 pub mod compat;
 pub mod histogram;
+mod memory;
 pub mod mutation;
 pub mod sync;
 pub mod task;

@@ -65,6 +65,7 @@ fn unsafe_code_stands_where_the_architecture_says() {
                 || place.starts_with("engine/src/io/uring")
                 || place == "fs/brick/src/store/dir/thread_usage.rs"
                 || [
+                    "driver/src/memory.rs",
                     "fs/brick/src/store/dir/xattr_at.rs",
                     "fs/brick/src/store/extents/ioctl.rs",
                     "fs/union/src/watch/handle.rs",

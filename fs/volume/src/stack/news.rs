@@ -52,6 +52,7 @@ fn tend_unsynced(groups: &Weak<Distribute<WriteBehind<GroupClient>>>) {
         thread::sleep(NOTICE);
         let Some(groups) = groups.upgrade() else { return };
         groups.router.clients().for_each(WriteBehind::tend_unsynced);
+        brickraft_driver::buffer::release_if_idle();
     }
 }
 
