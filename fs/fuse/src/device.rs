@@ -14,7 +14,7 @@ use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::translator::PendingRead;
 use bytes::Bytes;
 use fuser::{INodeNo, Session};
-use readers::{Poller, Readers};
+use readers::Readers;
 use rustix::io::Errno as Os;
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
@@ -79,10 +79,10 @@ pub(super) fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
 }
 
 fn work(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, readers: Option<&Readers>, _worker: Worker) -> io::Result<()> {
-    let (mut buffer, mut poller) = (vec![0; BUFFER_BYTES], Poller::default());
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        if readers.is_some_and(Readers::wait_for_turn) {
-            poller.poll(device);
+        if let Some(readers) = readers {
+            readers.wait_for_turn();
         }
         let read = rustix::io::read(device, &mut buffer[..]);
         if let Some(readers) = readers {

@@ -1,22 +1,16 @@
 //! Decides which threads read /dev/fuse.
 //!
 //! The kernel gives each request to the thread that has waited longest. One caller's requests therefore rotate through all threads, and each
-//! pays for a wake-up and cold caches. So during a *burst* from one caller, one thread serves them all and polls for the next, while the
-//! others are parked. The burst ends with another caller's request, or when a parked thread sees no progress.
+//! pays for a wake-up and cold caches. So during a *burst* from one caller, one thread serves them all, while the others are parked.
+//! The burst ends with another caller's request, or when a parked thread sees no progress.
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use std::os::fd::OwnedFd;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// This many consecutive requests of one caller start a burst.
 const BURST_REQUESTS_MIN: u64 = 16;
 /// A request that blocks during a burst delays other callers by at most twice this time.
 const PROGRESS_CHECK: Duration = Duration::from_millis(2);
-/// About what it costs to sleep and be woken on another processor.
-const POLL_TIME_MAX: Duration = Duration::from_micros(60);
-/// The most requests between two attempts to poll.
-const BACKOFF_MAX: u32 = 1024;
 
 #[derive(Debug, Default)]
 struct State {
@@ -48,8 +42,8 @@ impl Readers {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Parks this thread while another one serves a burst. Returns whether this thread serves one.
-    pub(super) fn wait_for_turn(&self) -> bool {
+    /// Parks this thread while another one serves a burst.
+    pub(super) fn wait_for_turn(&self) {
         let mut state = self.state();
         let is_spare = state.reading > 0;
         while is_spare && state.is_burst() {
@@ -67,7 +61,6 @@ impl Readers {
             state.parked -= 1;
         }
         state.reading += 1;
-        state.is_burst()
     }
 
     /// `caller` waits for the request. `None` ends a burst: the request may be asynchronous, or the read failed.
@@ -79,34 +72,6 @@ impl Readers {
         if state.reading == 0 && state.parked > 0 && !(state.is_burst() && state.is_watched) {
             drop(state);
             self.needed.notify_one();
-        }
-    }
-}
-
-/// Polls for the next request of a burst. It backs off where that fails, as when the caller needs this very processor.
-#[derive(Debug, Default)]
-pub(super) struct Poller {
-    backoff: u32,
-    skips_left: u32,
-}
-
-impl Poller {
-    pub(super) fn poll(&mut self, device: &OwnedFd) {
-        if self.skips_left > 0 {
-            self.skips_left -= 1;
-            return;
-        }
-        let is_empty = || poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&Timespec::default())) == Ok(0);
-        let began = Instant::now();
-        // A request that is there at once needed no polling.
-        let mut was_useful = is_empty();
-        while was_useful && is_empty() {
-            was_useful = began.elapsed() < POLL_TIME_MAX;
-        }
-        if was_useful {
-            self.backoff /= 4;
-        } else {
-            (self.skips_left, self.backoff) = (self.backoff, (self.backoff * 2 + 1).min(BACKOFF_MAX));
         }
     }
 }
@@ -125,7 +90,8 @@ mod tests {
             let (shared, report) = (Arc::clone(&shared), report.clone());
             std::thread::spawn(move || {
                 loop {
-                    let is_burst = shared.0.wait_for_turn();
+                    shared.0.wait_for_turn();
+                    let is_burst = shared.0.state().is_burst();
                     let request = shared.1.lock().unwrap().recv();
                     shared.0.received(request.is_ok().then_some(7));
                     report.send(is_burst).unwrap();
