@@ -19,6 +19,7 @@ mod outage;
 mod posix;
 mod quotas;
 mod remount;
+mod round_trips;
 mod semantics;
 mod stats;
 mod streams;

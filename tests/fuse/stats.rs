@@ -12,11 +12,12 @@ fn stats(path: &Path, flags: &[&str]) -> String {
     run(command([BRICKRAFT, "stats"]).arg(path).args(flags))
 }
 
-fn json(path: &Path, flags: &[&str]) -> Value {
+pub fn json(path: &Path, flags: &[&str]) -> Value {
     serde_json::from_str(&stats(path, &[flags, &["--json"]].concat())).expect("JSON")
 }
 
-fn mount(cluster: &Cluster, on: &str) -> Mount {
+/// A mount of the volume `v` that answers `stats`.
+pub fn mount(cluster: &Cluster, on: &str) -> Mount {
     let mount = cluster.mount("v", on, "rw");
     wait_for("the mount listens", PATIENCE, || output(command([BRICKRAFT, "stats"]).arg(&mount.dir)).status.success().then_some(()));
     mount

@@ -1,0 +1,56 @@
+//! Bounds on the requests of work that cannot simply be deferred. A loaded machine adds heartbeats and pauses, so the bounds
+//! are generous.
+
+use crate::cluster::{Cluster, Mount, PATIENCE};
+use crate::stats::{json, mount};
+use crate::support::wait_for;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+
+/// The round trips of all `mounts` during `work`.
+fn round_trips(mounts: &[Mount], work: impl FnOnce()) -> u64 {
+    let total = || mounts.iter().map(|mount| json(&mount.dir, &[])["round_trips"]["count"].as_u64().expect("a count")).sum::<u64>();
+    let before = total();
+    work();
+    total() - before
+}
+
+#[test]
+fn mounts_that_create_in_turns_send_only_lookups_and_creates_and_stat_stays_exact() {
+    const FILES: u64 = 300;
+    let cluster = Cluster::start();
+    cluster.create("v", 2, &[0, 1]);
+    let (mounts, mut names) = (["a", "b", "c"].map(|on| mount(&cluster, on)), 0_usize..);
+    let dirs = mounts.each_ref().map(|mount| mount.dir.join("shared"));
+    fs::create_dir(&dirs[0]).expect("mkdir");
+    let mut create = || {
+        let name = names.next().expect("endless");
+        File::create(dirs[name % 3].join(name.to_string())).expect("create");
+    };
+    wait_for("under three round trips for each file", PATIENCE, || {
+        (round_trips(&mounts, || (0..FILES).for_each(|_| create())) < 3 * FILES).then_some(())
+    });
+    let mut last = None;
+    for _ in 0..60 {
+        create();
+        let times = dirs.each_ref().map(|dir| fs::metadata(dir).map(|seen| (seen.mtime(), seen.mtime_nsec())).expect("stat"));
+        assert!(times.iter().all(|time| *time == times[0]) && last.replace(times[0]) != Some(times[0]), "{times:?}");
+    }
+}
+
+#[test]
+fn many_directories_in_an_older_one_cost_a_round_trip_each_at_most() {
+    const DIRS: u64 = 400;
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0, 1]);
+    let mut first = mount(&cluster, "a");
+    fs::create_dir(first.dir.join("old")).expect("mkdir");
+    first.unmount();
+    let mounts = [mount(&cluster, "b")];
+    let dirs: Vec<_> = (0..DIRS).map(|name| mounts[0].dir.join(format!("old/{name}"))).collect();
+    let cost = round_trips(&mounts, || {
+        dirs.iter().for_each(|dir| fs::create_dir(dir).expect("mkdir"));
+        dirs.iter().for_each(|dir| fs::remove_dir(dir).expect("rmdir"));
+    });
+    assert!(cost <= 2 * DIRS, "{cost} round trips");
+}
