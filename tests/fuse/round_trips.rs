@@ -3,7 +3,7 @@
 
 use crate::cluster::{Cluster, Mount, PATIENCE};
 use crate::stats::{json, mount};
-use crate::support::wait_for;
+use crate::support::{command, run, wait_for};
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 
@@ -53,4 +53,26 @@ fn many_directories_in_an_older_one_cost_a_round_trip_each_at_most() {
         dirs.iter().for_each(|dir| fs::remove_dir(dir).expect("rmdir"));
     });
     assert!(cost <= 2 * DIRS, "{cost} round trips");
+}
+
+#[test]
+fn a_copy_up_during_an_open_gets_the_exact_time_of_a_contended_directory() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0]);
+    let mounts = ["a", "b"].map(|on| mount(&cluster, on));
+    // One process, so that no time passes between the last create and the copy-up.
+    let script = r"
+import ctypes, os, sys
+a, b, top = sys.argv[1:]
+libc = ctypes.CDLL(None)
+upper, work, merged = (f'{top}/{name}' for name in ['upper', 'work', 'merged'])
+for path in [f'{a}/busy/sub', upper, work, merged]: os.makedirs(path)
+for n in range(61): open(f'{[a, b][n % 2]}/busy/{n}', 'w').close()
+assert libc.mount(b'overlay', merged.encode(), b'overlay', 0, f'lowerdir={b},upperdir={upper},workdir={work}'.encode()) == 0
+try: open(f'{merged}/busy/sub/new', 'w').close()
+finally: libc.umount(merged.encode())
+print(os.stat(f'{upper}/busy').st_mtime_ns - os.stat(f'{a}/busy').st_mtime_ns)
+";
+    let difference = run(command(["python3", "-c", script]).args([&mounts[0].dir, &mounts[1].dir, &cluster.disk(1)]));
+    assert_eq!(difference.trim(), "0");
 }

@@ -95,6 +95,7 @@ fn concurrent_readers_use_both_copies_and_see_no_old_data() {
     };
     fill(1);
     files.iter().for_each(|file| assert_holds(file, 1));
+    assert_eq!(counted(&lab.hosts[secondary], READ, &[]), 0.0, "a single reader stays with the primary");
     use_secondary(&lab, 1);
 
     // The secondary misses a change, and wakes up without knowing that.
@@ -110,10 +111,10 @@ fn concurrent_readers_use_both_copies_and_see_no_old_data() {
 }
 
 #[test]
-fn a_reader_of_one_file_at_a_time_uses_both_copies() {
+fn one_of_several_mounts_reads_from_both_copies() {
     const FILES: usize = 40;
     let lab = Lab::with_volume();
-    let [writer, reader] = [0, 2].map(|host| lab.hosts[host].mount("h3,h1,h2", "rep", "mnt"));
+    let [writer, reader] = ["mnt", "mnt2"].map(|on| lab.hosts[2].mount("h1,h2", "rep", on));
     (0..FILES).for_each(|n| fs::write(writer.join(n.to_string()), vec![n as u8; BYTES / 2]).expect("write"));
     (0..FILES).for_each(|n| assert!(fs::read(reader.join(n.to_string())).expect("read") == vec![n as u8; BYTES / 2]));
     let served = [0, 1].map(|host| counted(&lab.hosts[host], "brickraft_brick_read_bytes_total", &[]));
@@ -136,19 +137,19 @@ fn large_reads_are_spliced_and_never_old() {
         let len = file.read_at(&mut found, 0).expect("read");
         assert!(found[..len] == *wanted, "{len} other bytes");
     };
-    let spliced = |host: &Host, version| {
-        let (before, wanted) = (counted(host, SPLICED, &[]), content(version));
+    let spliced = |hosts: &[Host], version| {
+        let (before, wanted) = (hosts.iter().map(|host| counted(host, SPLICED, &[])).sum::<f64>(), content(version));
         wait_for("reads are spliced", HEAL, || {
             holds(&wanted);
-            (figure(&page(host), SPLICED, &[]).unwrap_or(0.0) >= before + BYTES as f64).then_some(())
+            (hosts.iter().filter_map(|host| figure(&page(host), SPLICED, &[])).sum::<f64>() >= before + BYTES as f64).then_some(())
         });
     };
-    spliced(&lab.hosts[primary], 0);
+    spliced(&lab.hosts[..2], 0);
     let other = File::options().write(true).open(lab.hosts[2].mount("h1,h2", "rep", "mnt2").join("film")).expect("open");
     for (version, writer) in [(1, &other), (2, &file)] {
         writer.write_all_at(&content(version), 0).expect("write over it");
         holds(&content(version));
-        spliced(&lab.hosts[primary], version);
+        spliced(&lab.hosts[..2], version);
     }
     // The primary dies in the midst of reads.
     let wanted = content(2);
@@ -157,7 +158,7 @@ fn large_reads_are_spliced_and_never_old() {
         std::thread::sleep(Duration::from_millis(50));
         lab.hosts[primary].kill();
     });
-    spliced(&lab.hosts[1 - primary], 2);
+    spliced(std::slice::from_ref(&lab.hosts[1 - primary]), 2);
 }
 
 #[test]

@@ -2,7 +2,8 @@
 //!
 //! The mount has a lease on the permissions of such a directory, but not on its times. So the kernel may cache none of its attributes,
 //! and sends up to two GETATTRs for each name that is created or removed there. They look like those of stat(2), which must be exact.
-//! The caller's system call tells them apart.
+//! Only the caller's kernel stack tells them apart. Its system call does not: overlayfs copies times during an open, and the workers of
+//! io_uring show the call that their parent was in.
 
 use super::filesystem::Asker;
 use brickraft_vocabulary::lru::Lru;
@@ -15,31 +16,20 @@ use std::time::Instant;
 /// Directories that are remembered.
 const DIRS_MAX: usize = 1024;
 
-/// System calls that resolve a path, and report no attributes. No call of the stat family has one of these numbers in a 32-bit program.
-const PATH_CALLS: &[libc::c_long] = &[
-    libc::SYS_openat,
-    libc::SYS_openat2,
-    libc::SYS_mkdirat,
-    libc::SYS_mknodat,
-    libc::SYS_unlinkat,
-    libc::SYS_renameat2,
-    libc::SYS_linkat,
-    libc::SYS_symlinkat,
-];
-#[cfg(target_arch = "x86_64")]
-const LEGACY_PATH_CALLS: &[libc::c_long] =
-    &[libc::SYS_open, libc::SYS_creat, libc::SYS_mkdir, libc::SYS_unlink, libc::SYS_rename, libc::SYS_renameat, libc::SYS_link];
-#[cfg(not(target_arch = "x86_64"))]
-const LEGACY_PATH_CALLS: &[libc::c_long] = &[];
-
 /// Whether /proc numbers threads as the kernel's requests do.
 static IS_OWN_PROC: LazyLock<bool> =
     LazyLock::new(|| fs::read_link("/proc/self").is_ok_and(|pid| pid.as_os_str() == std::process::id().to_string().as_str()));
 
-/// `call` is the text of /proc/PID/syscall.
-fn is_path_call(call: &str) -> bool {
-    let number = call.split(' ').next().and_then(|number| number.parse().ok());
-    number.is_some_and(|number| PATH_CALLS.contains(&number) || LEGACY_PATH_CALLS.contains(&number))
+/// `stack` is the text of /proc/PID/stack. Anything else than this frame, such as a renamed function, costs only the round trip.
+fn is_permission_check(stack: &str) -> bool {
+    stack.lines().any(|frame| frame.split(' ').nth(1).is_some_and(|place| place.starts_with("fuse_permission+")))
+}
+
+/// Whether a thread waits for a permission check. Only root can tell.
+fn waits_for_permissions(thread: u32) -> bool {
+    // Some kernels would show remains of an earlier call on the stack of a thread that has not gone to sleep yet.
+    let is_asleep = || fs::read_to_string(format!("/proc/{thread}/syscall")).is_ok_and(|call| !call.starts_with("running"));
+    *IS_OWN_PROC && is_asleep() && fs::read_to_string(format!("/proc/{thread}/stack")).is_ok_and(|stack| is_permission_check(&stack))
 }
 
 /// The directories whose exact attributes came without a lease, each with the time of that reply.
@@ -65,7 +55,7 @@ impl ContendedDirs {
     /// when the other mounts have finished.
     pub(super) fn checks_permissions(&self, asker: Asker, ino: INodeNo) -> bool {
         let is_contended = self.dirs().peek(ino).is_some_and(|asked| asked.elapsed() < LEASE);
-        is_contended && *IS_OWN_PROC && fs::read_to_string(format!("/proc/{}/syscall", asker.pid)).is_ok_and(|call| is_path_call(&call))
+        is_contended && waits_for_permissions(asker.pid)
     }
 }
 
@@ -74,11 +64,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_known_system_call_without_attributes_is_a_permission_check() {
-        let line = |number: libc::c_long| format!("{number} 0x3 0x7ffd 0x0 0x0 0x0 0x0 0x7ffd 0x7f12\n");
-        assert!(is_path_call(&line(libc::SYS_openat)));
-        for other in [line(libc::SYS_statx), line(libc::SYS_io_uring_enter), line(-1), "running\n".into(), String::new()] {
-            assert!(!is_path_call(&other), "{other}");
+    fn only_the_kernels_own_frame_proves_a_permission_check() {
+        let stack = |frame: &str| format!("[<0>] request_wait_answer+0xd4/0x2a0 [fuse]\n[<0>] {frame}\n[<0>] path_openat+0x9d/0x2a0\n");
+        assert!(is_permission_check(&stack("fuse_permission+0x1b/0x390 [fuse]")));
+        for other in [stack("fuse_getattr+0x63/0x120"), stack("fuse_permission_other+0x1/0x2"), String::new()] {
+            assert!(!is_permission_check(&other), "{other}");
         }
     }
 }

@@ -5,8 +5,8 @@
 //! the primary's order, and is answered in the present epoch only: every brick that is in sync in that epoch has the file as it is then.
 //! From then on, one that still acts in that epoch may answer.
 //!
-//! The first read also chooses the file's copy: the one at which this mount has the fewest reads in flight. Among equal ones each mount
-//! chooses differently, so that many mounts which read the same files use all copies. The file stays with its copy, so that only one disk
+//! The first read also chooses the file's copy: the one at which this mount has the fewest reads in flight. Among equal ones a group's
+//! only mount takes the primary, and several mounts choose differently, so that they use all copies. The file stays with its copy, so that only one disk
 //! reads ahead, unless it is striped.
 //! If the primary is busy, it is asked for a byte past the end of the file. That proves the same and updates
 //! the access time, but reads no data from its disk.
@@ -159,8 +159,9 @@ impl<V: LeaseClient> Reader<V> {
             return self.read_ordered(caller, range);
         };
         let brick = {
+            let is_only_mount = self.writeback.client().undisturbed().is_some();
+            let first = if is_only_mount { 0 } else { (self.seed + usize::from(gfid.0[15])) % sources.bricks.len() };
             let load = self.load();
-            let first = (self.seed + usize::from(gfid.0[15])) % sources.bricks.len();
             let bricks = sources.bricks.iter().copied().cycle().skip(first).take(sources.bricks.len());
             bricks.min_by_key(|brick| load.other_reads_at(*brick, gfid)).unwrap_or(sources.primary)
         };
