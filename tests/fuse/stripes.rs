@@ -143,6 +143,21 @@ fn a_short_head_or_an_old_chunk_is_an_error_and_a_little_data_has_blocks() {
 }
 
 #[test]
+fn a_write_to_a_chunk_removes_capabilities_that_another_mount_has_set() {
+    const NAME: &str = "security.capability";
+    let cluster = Cluster::start();
+    cluster.create("v", 1, ALL);
+    let [ours, theirs] = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
+    let (file, other) = (File::create(ours.dir.join("program")).expect("create"), theirs.dir.join("program"));
+    (0..11).try_for_each(|number| write_mib(&file, number, 1)).expect("write");
+    // Revision 2, with CAP_NET_RAW permitted.
+    let capability = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
+    rustix::fs::setxattr(&other, NAME, &capability, rustix::fs::XattrFlags::empty()).expect("setxattr");
+    write_mib(&file, 9, 2).and_then(|()| file.sync_all()).expect("write");
+    assert_eq!(rustix::fs::getxattr(&other, NAME, &mut [0; 64][..]), Err(Errno::NODATA));
+}
+
+#[test]
 fn a_mount_that_has_lost_its_lock_changes_no_chunk() {
     let cluster = Cluster::start();
     cluster.create("v", 1, ALL);

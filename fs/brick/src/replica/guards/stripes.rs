@@ -201,6 +201,7 @@ impl Stripes {
                     record.sizes.record_growth(layout, attr.size, end);
                     store_sizes(cx, pipeline, gfid, &record)?;
                 }
+                drop_capabilities(cx, pipeline, gfid)?;
                 let set = SetAttr { size: (grows && end > attr.size).then_some(end), mtime: Some(cx.time_of(r)), ..SetAttr::default() };
                 return Ok(Fop::SetAttr { gfid, set });
             }
@@ -392,6 +393,16 @@ fn unreserve(cx: &mut Cx, pipeline: &mut Pipeline, &Attr { gfid, size, .. }: &At
     let kept = subtract(&allocated(cx, gfid, round_up(size), u64::MAX)?, &[(start, end)]);
     pipeline.replicate(cx, gfid, Fop::SetAttr { gfid, set: SetAttr { size: Some(size), ..SetAttr::default() } })?;
     kept.into_iter().try_for_each(|range| pipeline.replicate(cx, gfid, fallocate(0, range)))
+}
+
+/// A write removes a file's capabilities. The brick's file system does that only for a write to the head itself.
+fn drop_capabilities(cx: &mut Cx, pipeline: &mut Pipeline, gfid: Gfid) -> Result<(), Errno> {
+    let name = Bytes::from_static(b"security.capability");
+    match cx.store.query(&Fop::GetXattr { gfid, name: name.clone() }) {
+        Ok(_) => pipeline.replicate(cx, gfid, Fop::RemoveXattr { gfid, name }),
+        Err(Errno::ENODATA | Errno::EOPNOTSUPP) => Ok(()),
+        Err(e) => Err(e),
+    }
 }
 
 /// The sizes are lower bounds, so the old ones stay valid if there is no room for the new ones.
