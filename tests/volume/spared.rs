@@ -93,9 +93,13 @@ fn concurrent_readers_use_both_copies_and_see_no_old_data() {
             (counted(&lab.hosts[secondary], READ, &[]) > before).then_some(())
         });
     };
-    fill(1);
-    files.iter().for_each(|file| assert_holds(file, 1));
-    assert_eq!(counted(&lab.hosts[secondary], READ, &[]), 0.0, "a single reader stays with the primary");
+    // The mount knows that it is the only one some seconds after the volume's start.
+    wait_for("a single reader stays with the primary", HEAL, || {
+        let before = counted(&lab.hosts[secondary], READ, &[]);
+        fill(1);
+        files.iter().for_each(|file| assert_holds(file, 1));
+        (counted(&lab.hosts[secondary], READ, &[]) == before).then_some(())
+    });
     use_secondary(&lab, 1);
 
     // The secondary misses a change, and wakes up without knowing that.
