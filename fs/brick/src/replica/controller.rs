@@ -77,7 +77,9 @@ impl Controller {
             (self.polled, self.pauses) = (None, VecDeque::new());
             return Vec::new();
         };
-        if let Some(pause) = self.polled.replace(now).map(|last| now.since(last).saturating_sub(PAUSE_MAX)).filter(|p| !p.is_zero()) {
+        // A follower does not poll. The time between two terms as leader is no pause.
+        let last = self.polled.replace(now).map(|last| last.max(since));
+        if let Some(pause) = last.map(|last| now.since(last).saturating_sub(PAUSE_MAX)).filter(|p| !p.is_zero()) {
             self.pauses.push_back((now, pause));
             if self.pauses.len() > Self::PAUSES_MAX {
                 self.pauses.pop_front();
@@ -115,13 +117,17 @@ mod tests {
 
     /// A group of two bricks; the leader heard of the first one's node a moment ago, and of the second one's at `heard`.
     fn poll(controller: &mut Controller, now: u64, heard: u64) -> bool {
+        poll_as_leader_since(0, controller, now, heard)
+    }
+
+    fn poll_as_leader_since(since: u64, controller: &mut Controller, now: u64, heard: u64) -> bool {
         let nodes = BTreeMap::from([(1, NodeId(1)), (2, NodeId(2))]);
         let group = GroupConfig { epoch: 1, primary: 1, members: vec![1, 2], in_sync: vec![1, 2], ..GroupConfig::default() };
         let input = ControllerInput {
             groups: BTreeMap::from([("g".to_owned(), group)]),
             nodes,
             last_heard: BTreeMap::from([(NodeId(1), ms(now)), (NodeId(2), ms(heard))]),
-            leader_since: Some(ms(0)),
+            leader_since: Some(ms(since)),
         };
         !controller.poll(ms(now), &input).is_empty()
     }
@@ -145,6 +151,15 @@ mod tests {
         let mut controller = Controller::new(ControllerConfig::default());
         let left = (0..20_000).step_by(100).find(|&now| !(1000..5000).contains(&now) && poll(&mut controller, now, now.min(5500)));
         assert_eq!(left, Some(7400));
+    }
+
+    #[test]
+    fn a_server_that_leads_again_after_an_hour_fails_over_as_fast_as_in_its_first_term() {
+        const HOUR: u64 = 3_600_000;
+        let mut controller = Controller::new(ControllerConfig::default());
+        assert!(!poll(&mut controller, 1000, 1000));
+        let left = (HOUR..HOUR + 5000).step_by(100).find(|&now| poll_as_leader_since(HOUR, &mut controller, now, 0));
+        assert_eq!(left, Some(HOUR + 1900));
     }
 
     #[test]
