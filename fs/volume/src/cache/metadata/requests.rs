@@ -45,6 +45,16 @@ impl Begun {
     }
 }
 
+/// Whether `later` steps of its own request change names that a query has shown. The cache dropped those names when the request began.
+fn is_outdated_by(query: &Fop, later: &[Step]) -> bool {
+    let mut changed = later.iter().filter_map(Step::fop).filter(|fop| fop.effects().name_change().is_some()).flat_map(Fop::names);
+    match query {
+        Fop::Lookup { parent, name } => changed.any(|changed| changed == (*parent, name)),
+        Fop::ReadDir { gfid, .. } => changed.any(|(dir, _)| dir == *gfid),
+        _ => false,
+    }
+}
+
 impl MetadataCache {
     /// A request begins. Changes are noted when they begin and when they end.
     pub(crate) fn begin(&mut self, steps: &[Step]) -> Begun {
@@ -180,14 +190,14 @@ impl MetadataCache {
         let mut moved = begun.moved.into_iter();
         // Steps without an outcome may have been carried out all the same.
         let unknown = Err(Errno::EIO);
-        for (step, outcome) in steps.iter().zip(outcomes.iter().chain(std::iter::repeat(&unknown))) {
+        for (index, (step, outcome)) in steps.iter().zip(outcomes.iter().chain(std::iter::repeat(&unknown))).enumerate() {
             let Some(fop) = step.fop() else { continue };
             if let Some((gfid, _)) = fop.effects().change() {
                 self.end_change(fop, gfid, outcome, begun.asked, begun.written == Some(gfid));
             } else if let Some(names) = fop.effects().name_change() {
                 let moved = if matches!(names, NameChange::Move(..)) { moved.next().flatten() } else { None };
                 self.end_names(fop, &names, outcome, moved, begun.asked);
-            } else {
+            } else if !is_outdated_by(fop, &steps[index + 1..]) {
                 self.learn(fop, outcome, begun.asked, now);
             }
         }
