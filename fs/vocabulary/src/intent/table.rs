@@ -1,9 +1,10 @@
 //! The intents of one group as its primary knows them: which operations they delay, and which of them were abandoned.
 
 use super::{Intent, Part, Slot, UNCACHED, intent_name, parse_intent_name, primary_of, token};
-use crate::fop::{Bucket, Errno, FileKind, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply};
+use crate::fop::{Bucket, Errno, FileKind, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, if_any};
 use crate::listing::PAGE_BYTES;
 use crate::pointer::{far_name, parse_passing_name, passing_name};
+use brickraft_driver::mutation::Mutation;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -95,6 +96,18 @@ fn refuse_if_named(look: impl FnOnce(&Fop) -> FopResult, (parent, name): (Gfid, 
         Ok(_) | Err(Errno::ENOENT) => Ok(()),
         Err(e) => Err(Refusal::Fail(e)),
     }
+}
+
+/// Refuses to lock a name that has changed since the rename was planned. From format level 5 on, mounts rely on this, and send the commit
+/// in the same request.
+fn check_slot(look: impl FnOnce(&Fop) -> FopResult, slot: &Slot) -> Result<(), Refusal> {
+    let found = if_any(look(&Fop::Lookup { parent: slot.parent, name: slot.name.clone() })).map_err(Refusal::Fail)?;
+    let found = found.as_ref().and_then(Reply::object);
+    let has_other_holder = slot.holder.is_some_and(|holder| found != Some(holder.gfid)) && !Mutation::TwoCommitPoints.is_on();
+    // A file that moves into its own bucket is staged under its own gfid. If another mount has given it the new name, this transaction
+    // would look committed from its start, and could not be aborted.
+    let looks_committed = slot.staged.is_some() && found == slot.staged;
+    if has_other_holder || looks_committed { Err(Refusal::Fail(Errno::ESTALE)) } else { Ok(()) }
 }
 
 #[derive(Debug)]
@@ -202,14 +215,7 @@ impl IntentTable {
                 if self.conflicts(&intent, session) {
                     return Err(Refusal::Fail(Errno::EBUSY));
                 }
-                // A file that moves into its own bucket is staged under its own gfid. If another mount has given it the new name
-                // since the plan was made, this transaction would look committed from its start, and could not be aborted.
-                match intent.slot() {
-                    Some(Slot { parent, name, staged: Some(staged), .. }) => {
-                        refuse_if_named(&mut look, (*parent, name.clone()), *staged, Errno::ESTALE)
-                    }
-                    _ => Ok(()),
-                }
+                intent.slot().map_or(Ok(()), |slot| check_slot(look, slot))
             }
             // Removing the primary intent aborts a rename. That is refused while its new name is staged, and after the commit.
             Fop::Unlink { parent: Gfid::INTENTS, name } => {
@@ -320,11 +326,13 @@ mod tests {
     }
 
     #[test]
-    fn a_rename_that_would_look_committed_from_its_start_is_refused() {
+    fn a_rename_whose_name_has_changed_since_its_plan_is_refused() {
         let (table, intent) = (IntentTable::default(), replacing(7));
         let record =
             |pointer| table.check(&intent.record(), 1, UNCACHED, |_| Ok(Reply::Pointer { pointer, to: DIR, kind: FileKind::File }));
-        assert_eq!([intent.pointer, REPLACED].map(record), [Err(Refusal::Fail(Errno::ESTALE)), Ok(())]);
+        let stale = Err(Refusal::Fail(Errno::ESTALE));
+        assert_eq!([intent.pointer, DIR, REPLACED].map(record), [stale, stale, Ok(())]);
+        assert_eq!(table.check(&intent.record(), 1, UNCACHED, |_| Err(Errno::ENOENT)), stale);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! What routing and placement need of a volume's record.
 
 use crate::config::record::BucketTable;
+use brickraft_vocabulary::level::FormatLevel;
 
 /// In a larger volume a mount opens its session with a group only when it needs it, and `df` asks one server.
 pub(crate) const SMALL_VOLUME_GROUPS_MAX: usize = 16;
@@ -18,4 +19,6 @@ pub(crate) struct Known {
     pub(crate) keep_free: u64,
     /// See `features.shard-block-size`; `None`: striping is off.
     pub(crate) stripes_from: Option<u64>,
+    /// All servers of the volume support it.
+    pub(crate) level: FormatLevel,
 }

@@ -112,20 +112,23 @@ impl<V: Translator> Namespace<V> {
     /// `make` creates the object or links it.
     fn name_object(&self, caller: &Caller, link: &Link, make: &Fop, acls: &[Fop]) -> Result<Attr, Errno> {
         let label = self.router.project_of(caller, link.parent)?.label();
-        let attempt = |send: &dyn Fn(&Naming) -> Option<Result<Attr, Errno>>| {
-            let named = send(&Naming::new(link, make.clone(), acls));
-            let opens = matches!(make, Fop::Create { open: true, .. });
-            if !matches!(named, Some(Ok(_))) && opens && self.router.opens_of(link.object).0 > 0 {
+        let naming = || Naming::new(link, make.clone(), acls);
+        // A failed attempt may have opened the file.
+        let close = || {
+            if matches!(make, Fop::Create { open: true, .. }) && self.router.opens_of(link.object).0 > 0 {
                 let _ = self.router.release(caller, link.object, &Fop::Release { gfid: link.object });
             }
-            named
         };
-        attempt(&|naming| self.name_in_one_request(caller, naming, &label)).unwrap_or_else(|| {
-            self.transactions.retry(caller, || match attempt(&|naming| Some(self.name_in_steps(caller, naming, &label))) {
-                // The servers took this mount for dead.
-                None | Some(Err(Errno::ESTALE)) => Err(CHANGED),
-                Some(named) => named,
-            })
+        if self.router.home(link.parent) == self.router.home(link.object) {
+            match self.name_in_one_request(caller, &naming(), &label) {
+                Some(named) => return named.inspect_err(|_| close()),
+                None => close(),
+            }
+        }
+        self.transactions.retry(caller, || match self.name_in_steps(caller, &naming(), &label).inspect_err(|_| close()) {
+            // The servers took this mount for dead.
+            Err(Errno::ESTALE) => Err(CHANGED),
+            named => named,
         })
     }
 

@@ -38,7 +38,7 @@ impl<V: Translator> Namespace<V> {
                 Slot { parent: Gfid::FAR, name: link.clone(), holder, staged: None },
             ];
             let is_orphan = |_| if self.pointers.has_pointer(caller, link, kind)? { Err(CHANGED) } else { Ok(()) };
-            self.transactions.transact(caller, Plan { id, slots, staged: vec![new] }, is_orphan)?;
+            self.transactions.transact(caller, Plan { id, slots, staged: vec![new] }, Some(is_orphan))?;
             tracing::warn!(%object, "an object without a name was moved to lost+found");
             Ok(true)
         })

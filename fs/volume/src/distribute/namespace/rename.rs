@@ -82,10 +82,9 @@ impl<V: Translator> Namespace<V> {
         };
         slots.extend(source.slots(from, back.map(|back| back.own), new.link_by(to.parent)));
         let moved = [(Some(source), to.parent), (target.filter(|_| exchange), from.parent)];
-        let check = |token| {
-            let dirs = moved.iter().filter_map(|(named, parent)| Some((named.filter(|named| named.is_dir())?.attr.gfid, *parent)));
-            dirs.filter(|_| from.parent != to.parent).try_for_each(|(dir, parent)| self.check_move(caller, dir, parent, token))
-        };
+        let dirs = || moved.iter().filter_map(|(named, parent)| Some((named.filter(|named| named.is_dir())?.attr.gfid, *parent)));
+        let check = |token| dirs().try_for_each(|(dir, parent)| self.check_move(caller, dir, parent, token));
+        let check = (from.parent != to.parent && dirs().next().is_some()).then_some(check);
         self.transactions.transact(caller, Plan { id, slots, staged: [Some(new), back].into_iter().flatten().collect() }, check)
     }
 

@@ -10,6 +10,7 @@ use brickraft_vocabulary::changes::{ChangeLog, InUse};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage, Span};
 use brickraft_vocabulary::intent::{IntentTable, Refusal};
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
 use brickraft_vocabulary::project::{ProjectId, ProjectOp};
 use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
@@ -267,7 +268,14 @@ impl Servers {
         let source = move |_| {
             let record = record.lock().unwrap();
             let groups = record.group_numbers().collect();
-            Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10, stripes_from: Some(8 << 20) }
+            Known {
+                table: record.buckets.clone(),
+                groups,
+                is_plain: record.is_plain(),
+                keep_free: 10,
+                stripes_from: Some(8 << 20),
+                level: FormatLevel::NEWEST,
+            }
         };
         Distribute::new(Box::new(source), client)
     }

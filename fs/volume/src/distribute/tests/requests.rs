@@ -88,7 +88,7 @@ fn operations_between_buckets_of_one_group_share_their_requests() {
         (Fop::MkDir { parent: Gfid::ROOT, name: name.clone(), gfid, mode: 0o755, uid: 0, gid: 0 }, 1, 1),
         (Fop::RmDir { parent: Gfid::ROOT, name }, 2, 1),
         (Fop::Link { gfid: file, parent: to, name: "link".into() }, 1, 1),
-        (Fop::Rename { parent: from, name: "f".into(), new_parent: to, new_name: "g".into(), flags: 0 }, 2, 2),
+        (Fop::Rename { parent: from, name: "f".into(), new_parent: to, new_name: "g".into(), flags: 0 }, 2, 1),
     ];
     for (fop, queries, changes) in operations {
         mount.volume.transactions.settle_all(Duration::ZERO);

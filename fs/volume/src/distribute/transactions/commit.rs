@@ -6,7 +6,7 @@
 //! 3. **Apply.** Each group removes or renames what had its locked name, and drops its intent. The primary intent is marked done.
 //! 4. In the background the other groups sync, and the primary intent is removed.
 //!
-//! If one group has all buckets, step 1 is one request, and steps 2 and 3 are another.
+//! If one group has all buckets, steps 1 to 3 are one request. A directory needs checks by the mount after step 1, and so two.
 //!
 //! An intent has all that its group needs for step 3, so [`super::resolve`] can go on from any point. Percolator (Peng and Dabek, OSDI
 //! 2010) uses a primary lock in the same way.
@@ -21,8 +21,10 @@ use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, RENAME_EXCHANGE, RENAME_NOREPLACE, Reply, if_any};
 use brickraft_vocabulary::intent::{Holder, Intent, Part, Slot, Transaction, UNCACHED, intent_name, primary_of, token};
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::pointer::{bucket_of_name, far_name, passing_name};
 use brickraft_vocabulary::translator::Translator;
+use std::ops::Range;
 
 /// What a transaction changes.
 pub(crate) struct Plan {
@@ -43,6 +45,13 @@ impl Plan {
             Intent { gfid, pointer: self.id.gfid(gfids[0].bucket(), 0x80), part: Part::Rename { slot: slot.clone(), others } }
         };
         gfids.iter().zip(&self.slots).map(intent).collect()
+    }
+
+    /// The steps that commit, and then apply so many of the `intents`.
+    fn commit(&self, intents: &[Intent], applied: usize) -> Vec<Fenced> {
+        let durable = (intents.iter().any(is_in_other_bucket) && !Mutation::RemoveBeforeDurable.is_on()).then(|| sync(Gfid::FAR));
+        let applying = intents[..applied].iter().zip(&self.slots).rev().flat_map(|(intent, slot)| steps(intent, slot, true));
+        [(install(&self.slots[0], self.staged[0].own), token(intents[0].gfid))].into_iter().chain(durable).chain(applying).collect()
     }
 }
 
@@ -75,14 +84,30 @@ fn steps(intent: &Intent, slot: &Slot, committed: bool) -> Vec<Fenced> {
 /// What follows the record of an intent: it checks the name, and stages what replaces it.
 fn preparation(intent: &Intent, staged: &[Pointer]) -> Vec<Fenced> {
     let Some(slot) = intent.slot() else { return Vec::new() };
-    let replaced = expected_holder(intent).filter(|holder| holder.is_dir && holder.next.is_none());
     let pointer = staged.iter().find(|pointer| Some(pointer.own) == slot.staged);
     let steps = [
         expected_holder(intent).map(|_| Fop::Lookup { parent: slot.parent, name: slot.name.clone() }),
-        replaced.map(|dir| Fop::ReadDir { gfid: dir.gfid, cookie: 0, bytes: 1, plus: false }),
+        replaced_dir(intent).map(|dir| Fop::ReadDir { gfid: dir.gfid, cookie: 0, bytes: 1, plus: false }),
         pointer.map(|pointer| pointer.create(At { parent: Gfid::FAR, name: &passing_name(pointer.own) })),
     ];
     steps.into_iter().flatten().map(|fop| (fop, token(intent.gfid))).collect()
+}
+
+/// The steps that prepare all intents in one group, and where the [`preparation`] of each is among them.
+fn joint_preparation(intents: &[Intent], staged: &[Pointer]) -> (Vec<Fenced>, Vec<Range<usize>>) {
+    let (mut all, mut parts) = (Vec::new(), Vec::new());
+    for intent in intents {
+        all.push((intent.record(), UNCACHED));
+        let start = all.len();
+        all.extend(preparation(intent, staged));
+        parts.push(start..all.len());
+    }
+    all.extend(intents.iter().any(is_in_other_bucket).then(|| sync(Gfid::INTENTS)));
+    (all, parts)
+}
+
+fn replaced_dir(intent: &Intent) -> Option<Holder> {
+    expected_holder(intent).filter(|holder| holder.is_dir && holder.next.is_none())
 }
 
 fn expected_holder(intent: &Intent) -> Option<Holder> {
@@ -104,15 +129,27 @@ fn is_in_other_bucket(intent: &Intent) -> bool {
 
 impl<V: Translator> Transactions<V> {
     /// `check` runs with a token of the transaction while all names are locked, and may still refuse it.
-    pub(crate) fn transact(&self, caller: &Caller, plan: Plan, check: impl Fn(u64) -> Result<(), Errno>) -> Result<(), Errno> {
+    pub(crate) fn transact(&self, caller: &Caller, plan: Plan, check: Option<impl Fn(u64) -> Result<(), Errno>>) -> Result<(), Errno> {
         let intents = plan.intents();
-        let (primary, (recorded, prepared)) = (&intents[0], self.prepare(caller, &intents, &plan.staged));
-        let checked = prepared.and_then(|is_empty| check(token(primary.gfid)).and(is_empty.then_some(()).ok_or(Errno::ENOTEMPTY)));
-        if let Err(e) = checked {
-            self.finish(caller, &intents[..recorded], false);
-            return Err(if matches!(e, Errno::ESTALE | Errno::EREMCHG) { CHANGED } else { e });
-        }
-        let Err(failure) = self.commit(caller, &plan, &intents) else { return Ok(()) };
+        let primary = &intents[0];
+        let sent = if check.is_none()
+            && let Some(sent) = self.transact_in_one_request(caller, &plan, &intents)
+        {
+            sent
+        } else {
+            let (recorded, prepared) = self.prepare(caller, &intents, &plan.staged);
+            let check = || check.map_or(Ok(()), |check| check(token(primary.gfid)));
+            let checked = prepared.and_then(|is_empty| check().and(is_empty.then_some(()).ok_or(Errno::ENOTEMPTY)));
+            if let Err(e) = checked {
+                self.finish(caller, &intents[..recorded], false);
+                return Err(if matches!(e, Errno::ESTALE | Errno::EREMCHG) { CHANGED } else { e });
+            }
+            self.commit(caller, &plan, &intents)
+        };
+        let Err(failure) = sent else {
+            self.hand_over(caller, primary, Stage::Applied);
+            return Ok(());
+        };
         let outcome = if is_unanswered(failure) { Err(failure) } else { self.decide(caller, primary.pointer) };
         let committed = outcome.inspect_err(|_| intents.iter().for_each(|intent| self.hand_over(caller, intent, Stage::InDoubt)))?;
         self.finish(caller, &intents, committed);
@@ -143,26 +180,18 @@ impl<V: Translator> Transactions<V> {
         (recorded, prepared)
     }
 
-    /// `None`: the names are in several groups, or theirs has no directory for intents yet.
-    fn prepare_in_one_request(&self, caller: &Caller, intents: &[Intent], staged: &[Pointer]) -> Option<Result<bool, Errno>> {
-        let (mut all, mut parts) = (Vec::new(), Vec::new());
-        for intent in intents {
-            all.push((intent.record(), UNCACHED));
-            let start = all.len();
-            all.extend(preparation(intent, staged));
-            parts.push(start..all.len());
-            self.pending.begin(intent);
-        }
-        all.extend(intents.iter().any(is_in_other_bucket).then(|| sync(Gfid::INTENTS)));
+    /// Sends `steps`, which begin with the primary intent's record, to the group that has all intents.
+    ///
+    /// `None`: they are in several groups, or theirs has no directory for intents yet.
+    fn begin_together(&self, caller: &Caller, intents: &[Intent], steps: &[Fenced]) -> Option<Result<Vec<Reply>, Errno>> {
         let gfids: Vec<Gfid> = intents.iter().map(|intent| intent.gfid).collect();
-        let check = |replies: &[Reply]| {
-            let mut each = intents.iter().zip(parts);
-            each.try_fold(true, |is_empty, (intent, part)| Ok(check_preparation(intent, &replies[part])? && is_empty))
-        };
-        match self.router.send_together(caller, &gfids, &all, &[]) {
-            Some((replies, None)) => Some(check(&replies)),
-            Some((replies, Some(Errno::ENOENT))) if !replies.is_empty() => Some(Err(CHANGED)),
-            Some((_, Some(e))) if e != Errno::ENOENT => Some(Err(e)),
+        if gfids.iter().any(|gfid| self.router.home(*gfid) != self.router.home(gfids[0])) {
+            return None;
+        }
+        intents.iter().for_each(|intent| self.pending.begin(intent));
+        match self.router.send_together(caller, &gfids, steps, &[]) {
+            Some((replies, None)) => Some(Ok(replies)),
+            Some((replies, Some(e))) if e != Errno::ENOENT || !replies.is_empty() => Some(Err(e)),
             _ => {
                 gfids.iter().for_each(|gfid| self.pending.end(*gfid));
                 None
@@ -170,27 +199,34 @@ impl<V: Translator> Transactions<V> {
         }
     }
 
+    fn prepare_in_one_request(&self, caller: &Caller, intents: &[Intent], staged: &[Pointer]) -> Option<Result<bool, Errno>> {
+        let (steps, parts) = joint_preparation(intents, staged);
+        let check = |replies: Vec<Reply>| {
+            let mut each = intents.iter().zip(parts);
+            each.try_fold(true, |is_empty, (intent, part)| Ok(check_preparation(intent, &replies[part])? && is_empty))
+        };
+        Some(self.begin_together(caller, intents, &steps)?.map_err(|e| if e == Errno::ENOENT { CHANGED } else { e }).and_then(check))
+    }
+
+    /// Prepares, commits and applies, unless a directory has to be empty. The primary checks the names when it records the intents.
+    /// After an error only [`Self::decide`] can tell the outcome.
+    fn transact_in_one_request(&self, caller: &Caller, plan: &Plan, intents: &[Intent]) -> Option<Result<(), Errno>> {
+        if intents.iter().any(|intent| replaced_dir(intent).is_some()) || self.router.known().level < FormatLevel::V5 {
+            return None;
+        }
+        let steps = [joint_preparation(intents, &plan.staged).0, plan.commit(intents, intents.len())].concat();
+        Some(self.begin_together(caller, intents, &steps)?.map(|_| intents[1..].iter().for_each(|intent| self.pending.end(intent.gfid))))
+    }
+
     /// Commits and applies. The request of the commit also applies the primary intent, and the others if one group has them all.
     /// After an error only [`Self::decide`] can tell the outcome.
     fn commit(&self, caller: &Caller, plan: &Plan, intents: &[Intent]) -> Result<(), Errno> {
         let (primary, others) = intents.split_first().ok_or(Errno::EINVAL)?;
-        let durable = (others.iter().any(is_in_other_bucket) && !Mutation::RemoveBeforeDurable.is_on()).then(|| sync(Gfid::FAR));
-        let request = |applied: &[Intent]| -> Vec<Fenced> {
-            let applying = applied.iter().zip(&plan.slots).rev().flat_map(|(intent, slot)| steps(intent, slot, true));
-            [(install(&plan.slots[0], plan.staged[0].own), token(primary.gfid))]
-                .into_iter()
-                .chain(durable.clone())
-                .chain(applying)
-                .collect()
-        };
         let gfids: Vec<Gfid> = intents.iter().map(|intent| intent.gfid).collect();
-        match self.router.send_together(caller, &gfids, &request(intents), &[]) {
-            Some((_, Some(e))) => return Err(e),
-            Some(_) => others.iter().for_each(|intent| self.pending.end(intent.gfid)),
-            None => self.router.send_all(caller, primary.gfid, &request(&intents[..1])).map(|_| self.finish(caller, others, true))?,
+        match self.router.send_together(caller, &gfids, &plan.commit(intents, intents.len()), &[]) {
+            Some((_, failure)) => failure.map_or(Ok(()), Err).map(|()| others.iter().for_each(|intent| self.pending.end(intent.gfid))),
+            None => self.router.send_all(caller, primary.gfid, &plan.commit(intents, 1)).map(|_| self.finish(caller, others, true)),
         }
-        self.hand_over(caller, primary, Stage::Applied);
-        Ok(())
     }
 
     /// Applies an outcome that is certain. What a group does not answer in time is left to the background.

@@ -337,6 +337,7 @@ impl View {
             is_plain: volume.is_plain(),
             keep_free: volume.options().keep_free(),
             stripes_from: volume.options().stripes_from(),
+            level: volume.format_level(),
         }
     }
 
