@@ -6,19 +6,21 @@
 //! io_uring show the call that their parent was in.
 
 use super::filesystem::Asker;
-use brickraft_vocabulary::lru::Lru;
+use super::sharded::Sharded;
 use brickraft_vocabulary::wire::LEASE;
 use fuser::INodeNo;
 use std::fs;
-use std::sync::{LazyLock, Mutex, MutexGuard};
+use std::sync::LazyLock;
 use std::time::Instant;
 
-/// Directories that are remembered.
-const DIRS_MAX: usize = 1024;
+/// Directories that are remembered in each part of the table.
+const SHARD_DIRS_MAX: usize = 16;
 
-/// Whether /proc numbers threads as the kernel's requests do.
-static IS_OWN_PROC: LazyLock<bool> =
-    LazyLock::new(|| fs::read_link("/proc/self").is_ok_and(|pid| pid.as_os_str() == std::process::id().to_string().as_str()));
+/// Whether this process may read stacks, and /proc numbers threads as the kernel's requests do.
+static SEES_STACKS: LazyLock<bool> = LazyLock::new(|| {
+    fs::read("/proc/self/stack").is_ok()
+        && fs::read_link("/proc/self").is_ok_and(|pid| pid.as_os_str() == std::process::id().to_string().as_str())
+});
 
 /// `stack` is the text of /proc/PID/stack. Anything else than this frame, such as a renamed function, costs only the round trip.
 fn is_permission_check(stack: &str) -> bool {
@@ -29,32 +31,27 @@ fn is_permission_check(stack: &str) -> bool {
 fn waits_for_permissions(thread: u32) -> bool {
     // Some kernels would show remains of an earlier call on the stack of a thread that has not gone to sleep yet.
     let is_asleep = || fs::read_to_string(format!("/proc/{thread}/syscall")).is_ok_and(|call| !call.starts_with("running"));
-    *IS_OWN_PROC && is_asleep() && fs::read_to_string(format!("/proc/{thread}/stack")).is_ok_and(|stack| is_permission_check(&stack))
+    *SEES_STACKS && is_asleep() && fs::read_to_string(format!("/proc/{thread}/stack")).is_ok_and(|stack| is_permission_check(&stack))
 }
 
 /// The directories whose exact attributes came without a lease, each with the time of that reply.
-pub(super) struct ContendedDirs(Mutex<Lru<INodeNo, Instant>>);
-
-impl Default for ContendedDirs {
-    fn default() -> Self {
-        Self(Mutex::new(Lru::new(DIRS_MAX)))
-    }
-}
+#[derive(Default)]
+pub(super) struct ContendedDirs(Sharded<Instant>);
 
 impl ContendedDirs {
-    fn dirs(&self) -> MutexGuard<'_, Lru<INodeNo, Instant>> {
-        self.0.lock().expect("no panic holds it")
-    }
-
     /// The exact attributes of a directory were fetched.
     pub(super) fn note(&self, ino: INodeNo, is_leased: bool) {
-        if is_leased { self.dirs().remove(ino) } else { self.dirs().put(ino, Instant::now()) }
+        let mut dirs = self.0.of(ino.0);
+        dirs.retain(|dir, asked| *dir != ino.0 && asked.elapsed() < LEASE);
+        if !is_leased && dirs.len() < SHARD_DIRS_MAX {
+            dirs.insert(ino.0, Instant::now());
+        }
     }
 
     /// Whether a GETATTR needs only the permissions. Once in each lease period the answer is no, so that the mount gets a lease again
     /// when the other mounts have finished.
     pub(super) fn checks_permissions(&self, asker: Asker, ino: INodeNo) -> bool {
-        let is_contended = self.dirs().peek(ino).is_some_and(|asked| asked.elapsed() < LEASE);
+        let is_contended = self.0.of(ino.0).get(&ino.0).is_some_and(|asked| asked.elapsed() < LEASE);
         is_contended && waits_for_permissions(asker.pid)
     }
 }

@@ -1,12 +1,11 @@
 //! Open files: who opened each, whose rights hold for whatever goes through it, and the fencing token that was put on it.
 
+use super::sharded::Sharded;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use fuser::INodeNo;
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{PoisonError, RwLock};
 
 /// `ioctl(fd, FENCE_IOCTL, &token)`, the token a u64: `_IOW('B', 1, __u64)`. It raises the file's fence to the token, and
 /// from then on what goes through the handle is refused with `ESTALE` once somebody raised the fence further.
@@ -43,34 +42,34 @@ pub(super) struct Handle {
 #[derive(Debug)]
 pub(super) struct Handles {
     last: AtomicU64,
-    open: RwLock<HashMap<u64, Handle>>,
+    open: Sharded<Handle>,
     journal: Journal,
 }
 
 impl Handles {
     pub(super) fn new(journal: &Journal) -> Self {
-        Self { last: AtomicU64::default(), open: RwLock::default(), journal: journal.clone() }
+        Self { last: AtomicU64::default(), open: Sharded::default(), journal: journal.clone() }
     }
 
     /// Writes one handle to the journal. [`Self::update`] leaves that to its caller.
     pub(super) fn save_one(&self, number: u64) {
         if self.journal.is_on() {
-            let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+            let open = self.open.of(number);
             let row = |h: &Handle| (h.ino.0, h.opener, h.token, [h.writes, h.maps, h.is_direct], h.errors);
             self.journal.set(HANDLES, number, || open.get(&number).map(row));
         }
     }
 
     pub(super) fn save(&self) {
-        let numbers: Vec<u64> = self.open.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect();
-        numbers.into_iter().for_each(|number| self.save_one(number));
+        self.open.collect(|number, _| Some(number)).into_iter().for_each(|number| self.save_one(number));
     }
 
     pub(super) fn restore(&self, saved: &Saved) -> std::io::Result<()> {
         self.last.store(unused_number(), Ordering::Relaxed);
-        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
         for (number, (ino, opener, token, [writes, maps, is_direct], errors)) in saved.rows(HANDLES)? {
-            open.insert(number, Handle { ino: INodeNo(ino), opener, token, writes, maps, is_direct, may_be_sync: true, errors });
+            self.open
+                .of(number)
+                .insert(number, Handle { ino: INodeNo(ino), opener, token, writes, maps, is_direct, may_be_sync: true, errors });
         }
         Ok(())
     }
@@ -83,17 +82,17 @@ impl Handles {
     /// A number for a new handle.
     pub(super) fn open(&self, handle: Handle) -> u64 {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        self.open.write().unwrap_or_else(PoisonError::into_inner).insert(number, handle);
+        self.open.of(number).insert(number, handle);
         self.save_one(number);
         number
     }
 
     pub(super) fn get(&self, number: u64) -> Option<Handle> {
-        self.open.read().unwrap_or_else(PoisonError::into_inner).get(&number).copied()
+        self.open.of(number).get(&number).copied()
     }
 
     pub(super) fn all(&self) -> Vec<Handle> {
-        self.open.read().unwrap_or_else(PoisonError::into_inner).values().copied().collect()
+        self.open.collect(|_, handle| Some(*handle))
     }
 
     pub(super) fn opener(&self, number: u64) -> Option<User> {
@@ -106,16 +105,16 @@ impl Handles {
     }
 
     pub(super) fn update<T>(&self, number: u64, change: impl FnOnce(&mut Handle) -> T) -> Option<T> {
-        self.open.write().unwrap_or_else(PoisonError::into_inner).get_mut(&number).map(change)
+        self.open.of(number).get_mut(&number).map(change)
     }
 
     /// Whether a file may have dirty mapped pages. A mapping keeps its handle open.
     pub(super) fn may_map(&self, ino: INodeNo) -> bool {
-        self.open.read().unwrap_or_else(PoisonError::into_inner).values().any(|handle| handle.ino == ino && handle.maps)
+        !self.open.collect(|_, handle| (handle.ino == ino && handle.maps).then_some(())).is_empty()
     }
 
     pub(super) fn close(&self, number: u64) {
-        self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&number);
+        self.open.of(number).remove(&number);
         self.save_one(number);
     }
 }

@@ -8,6 +8,7 @@ use super::wire::{Numbers, Out, opcode};
 use brickraft_vocabulary::fop::PAYLOAD_BYTES_MAX;
 use fuser::{Filesystem, InitFlags, KernelConfig, Request};
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,8 +16,9 @@ use std::sync::atomic::Ordering;
 /// The version of the protocol that `wire` speaks. Later features are negotiated by their flags.
 const VERSION: (u32, u32) = (7, 40);
 
-/// Requests that the kernel may have in flight in the background (read-ahead, asynchronous writes).
-const BACKGROUND_MAX: u16 = 64;
+/// Requests that the kernel may have in flight in the background (read-ahead, asynchronous writes): for each processor, and in all.
+const BACKGROUND_PER_CPU: usize = 16;
+const BACKGROUND: RangeInclusive<usize> = 64..=1024;
 
 /// With passthrough, another stacking file system may lie on top of the mount.
 const STACK_DEPTH: u32 = 1;
@@ -41,6 +43,10 @@ const WANTED: InitFlags = InitFlags::FUSE_DO_READDIRPLUS
     // The kernel checks ACLs, and leaves the umask to us because it does not apply under a default ACL.
     .union(InitFlags::FUSE_POSIX_ACL)
     .union(InitFlags::FUSE_DONT_MASK);
+
+fn background_max() -> u16 {
+    (BACKGROUND_PER_CPU * super::ring::possible_cpus()).clamp(*BACKGROUND.start(), *BACKGROUND.end()) as u16
+}
 
 /// The capabilities to use. The mount does without what the kernel lacks.
 fn negotiate(dispatcher: &Dispatcher, offered: InitFlags, transport: InitFlags) -> InitFlags {
@@ -74,7 +80,7 @@ fn init_out(agreed: InitFlags, read_ahead: u32) -> [u8; 64] {
     let mut out = Out::new(&mut body);
     out.u32(VERSION.0).u32(VERSION.1).u32(read_ahead).u32(flags as u32);
     // The second is the congestion threshold.
-    out.bytes(&pair(BACKGROUND_MAX, BACKGROUND_MAX * 3 / 4));
+    out.bytes(&pair(background_max(), background_max() * 3 / 4));
     // Times have a granularity of 1 ns.
     out.u32(PAYLOAD).u32(1).bytes(&pair(pages, 0)).u32((flags >> 32) as u32).u32(depth);
     body
@@ -91,7 +97,7 @@ impl Filesystem for Handshake {
         config.add_capabilities(agreed).map_err(|refused| io::Error::other(format!("fuser cannot negotiate {refused:?}")))?;
         let _ = config.set_max_write(PAYLOAD);
         let _ = config.set_max_readahead(PAYLOAD);
-        let _ = config.set_max_background(BACKGROUND_MAX);
+        let _ = config.set_max_background(background_max());
         Ok(())
     }
 }

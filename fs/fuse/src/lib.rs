@@ -37,6 +37,7 @@ mod retries;
 mod ring;
 mod seek;
 mod serve;
+mod sharded;
 mod union;
 mod waiters;
 mod wire;

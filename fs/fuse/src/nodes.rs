@@ -10,6 +10,7 @@ mod resume;
 use super::kernel_cache::Validity;
 use super::permissions::Ownership;
 use super::permissions::SET_GID;
+use super::sharded::Sharded;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, TimeSpec};
 use brickraft_vocabulary::journal::Journal;
@@ -20,14 +21,14 @@ use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 #[derive(Debug, Default)]
 pub(super) struct Nodes {
-    live: Mutex<HashMap<u64, Node>>,
-    /// Locked after `live`.
-    index: Mutex<Index>,
+    live: Sharded<Node>,
+    /// Locked before `live`. Only requests that add or remove a node, or change its name, lock it exclusively.
+    index: RwLock<Index>,
     journal: Journal,
 }
 
@@ -99,28 +100,35 @@ struct Content {
 }
 
 impl Nodes {
-    fn index(&self) -> std::sync::MutexGuard<'_, Index> {
-        self.index.lock().expect("no panic holds it")
+    fn index(&self) -> RwLockReadGuard<'_, Index> {
+        self.index.read().expect("no panic holds it")
+    }
+
+    fn index_mut(&self) -> RwLockWriteGuard<'_, Index> {
+        self.index.write().expect("no panic holds it")
     }
 
     /// Counts one lookup, as each answer with an entry does.
     pub(super) fn looked_up(&self, attr: &Attr) -> INodeNo {
-        let mut live = self.live.lock().expect("no panic holds it");
-        let number = *self.index().ids.entry(identity(attr.gfid)).or_insert_with(|| free_id(&live, attr.gfid));
-        let node = live.entry(number).or_insert_with(|| Node::new(attr));
-        node.lookups += 1;
-        node.note(attr);
-        resume::save(&self.journal, number, Some(node));
-        INodeNo(number)
+        let count = |number| {
+            let mut live = self.live.of(number);
+            let node = live.entry(number).or_insert_with(|| Node::new(attr));
+            node.lookups += 1;
+            node.note(attr);
+            resume::save(&self.journal, number, Some(node));
+            INodeNo(number)
+        };
+        let known = self.index().ids.get(&identity(attr.gfid)).copied().map(count);
+        known.unwrap_or_else(|| count(*self.index_mut().ids.entry(identity(attr.gfid)).or_insert_with(|| free_id(&self.live, attr.gfid))))
     }
 
     /// Remembers what an answer without a lookup told of a live object.
     pub(super) fn seen(&self, attr: &Attr) {
-        let mut live = self.live.lock().expect("no panic holds it");
         if attr.gfid == Gfid::ROOT {
-            live.entry(INodeNo::ROOT.0).or_insert_with(|| Node { lookups: 1, owner: None, ..Node::new(attr) }).note(attr);
+            let root = INodeNo::ROOT.0;
+            self.live.of(root).entry(root).or_insert_with(|| Node { lookups: 1, owner: None, ..Node::new(attr) }).note(attr);
         } else if let Some(&number) = self.index().ids.get(&identity(attr.gfid))
-            && let Some(node) = live.get_mut(&number)
+            && let Some(node) = self.live.of(number).get_mut(&number)
         {
             let before = (node.gfid, node.set_gid_group);
             node.note(attr);
@@ -132,21 +140,21 @@ impl Nodes {
 
     /// The kernel is told that an object has this name.
     pub(super) fn found_at(&self, ino: INodeNo, parent: Gfid, name: &[u8]) {
-        let mut live = self.live.lock().expect("no panic holds it");
-        let place = Some((parent, Bytes::copy_from_slice(name)));
-        if live.get(&ino.0).is_some_and(|node| node.dir.is_some()) {
-            self.index().place(&mut live, ino.0, place);
-        } else {
-            self.index().label(&mut live, ino.0, place);
+        let place = (parent, Bytes::copy_from_slice(name));
+        let is_dir = self.live.of(ino.0).get(&ino.0).is_some_and(|node| node.dir.is_some());
+        let is_known = |index: &Index| if is_dir { &index.dirs } else { &index.files }.get(&place) == Some(&ino.0);
+        if is_known(&self.index()) {
+            return;
         }
+        if is_dir { self.index_mut().place(&self.live, ino.0, Some(place)) } else { self.index_mut().label(&self.live, ino.0, Some(place)) }
     }
 
     /// Counts another lookup of the node that was last found under this name, and returns what is known of its attributes.
     /// Nothing is mounted on symbolic links, which are left out.
     pub(super) fn look_up_again(&self, parent: Gfid, name: &[u8]) -> Option<(INodeNo, Attr)> {
-        let mut live = self.live.lock().expect("no panic holds it");
         let (index, place) = (self.index(), (parent, Bytes::copy_from_slice(name)));
         let number = *index.dirs.get(&place).or_else(|| index.files.get(&place))?;
+        let mut live = self.live.of(number);
         let node = live.get_mut(&number)?;
         let attr = node.dir.as_deref().cloned().or_else(|| {
             let (kind, [mode, uid, gid]) = (node.kind.filter(|kind| *kind != FileKind::Symlink)?, node.access?);
@@ -160,54 +168,53 @@ impl Nodes {
 
     /// The last known path of an object, from the root of the mount.
     pub(super) fn path_of(&self, mut gfid: Gfid) -> Option<PathBuf> {
-        let (live, mut names) = (self.live.lock().expect("no panic holds it"), Vec::new());
+        let (index, mut names) = (self.index(), Vec::new());
         while gfid != Gfid::ROOT {
-            let (parent, name) = live.get(&self.id_of(gfid)?.0)?.name().filter(|_| names.len() < DEPTH_MAX)?;
-            names.push(OsStr::from_bytes(name));
+            let number = *index.ids.get(&identity(gfid))?;
+            let (parent, name) = self.live.of(number).get(&number)?.name().filter(|_| names.len() < DEPTH_MAX)?;
+            names.push(name);
             gfid = parent;
         }
-        Some(names.into_iter().rev().collect())
+        Some(names.iter().rev().map(|name| OsStr::from_bytes(name)).collect())
     }
 
     /// A rename through this mount has succeeded.
     pub(super) fn renamed(&self, from: Place, to: Place, exchanged: bool) {
-        let mut live = self.live.lock().expect("no panic holds it");
-        let mut index = self.index();
+        let mut index = self.index_mut();
         let (file, replaced) = (index.files.remove(&from), index.files.remove(&to));
         for (number, place) in [(replaced.filter(|_| exchanged), &from), (file, &to)] {
-            number.into_iter().for_each(|number| index.label(&mut live, number, Some(place.clone())));
+            number.into_iter().for_each(|number| index.label(&self.live, number, Some(place.clone())));
         }
         let (source, target) = (index.dirs.get(&from).copied(), index.dirs.get(&to).copied());
         for (number, place) in [(target, exchanged.then_some(from)), (source, Some(to))] {
-            number.into_iter().for_each(|number| index.place(&mut live, number, place.clone()));
+            number.into_iter().for_each(|number| index.place(&self.live, number, place.clone()));
         }
     }
 
     /// An rmdir or unlink through this mount has succeeded.
     pub(super) fn removed(&self, place: &Place) {
-        let mut live = self.live.lock().expect("no panic holds it");
-        let mut index = self.index();
+        let mut index = self.index_mut();
         index.files.remove(place);
         if let Some(number) = index.dirs.get(place).copied() {
-            index.place(&mut live, number, None);
+            index.place(&self.live, number, None);
         }
     }
 
     /// What fstat(2) says of a directory that is gone, and that the kernel no longer has under a name: only descriptors lead there.
     pub(super) fn removed_dir(&self, ino: INodeNo) -> Option<Attr> {
-        let live = self.live.lock().expect("no panic holds it");
+        let live = self.live.of(ino.0);
         let attr = live.get(&ino.0).filter(|node| node.place.is_none())?.dir.as_deref()?;
         Some(Attr { nlink: 0, ..attr.clone() })
     }
 
     /// The directory in which the kernel has a directory.
     pub(super) fn parent(&self, ino: INodeNo) -> Option<Gfid> {
-        self.live.lock().expect("no panic holds it").get(&ino.0)?.place.as_ref().map(|(parent, _)| *parent)
+        self.live.of(ino.0).get(&ino.0)?.place.as_ref().map(|(parent, _)| *parent)
     }
 
     /// The same with its name there.
     pub(super) fn place(&self, ino: INodeNo) -> Option<Place> {
-        self.live.lock().expect("no panic holds it").get(&ino.0)?.place.clone()
+        self.live.of(ino.0).get(&ino.0)?.place.clone()
     }
 
     /// The node of an object that the kernel has.
@@ -222,7 +229,7 @@ impl Nodes {
     /// Whether the kernel has the object, and would check permissions or read differently with these attributes.
     pub(super) fn is_changed(&self, attr: &Attr) -> bool {
         let Some(ino) = self.id_of(attr.gfid) else { return false };
-        self.live.lock().expect("no panic holds it").get(&ino.0).is_none_or(|node| {
+        self.live.of(ino.0).get(&ino.0).is_none_or(|node| {
             node.access != Some([attr.mode, attr.uid, attr.gid])
                 || (node.dir.is_none() && (node.content.mtime, node.content.size) != (Some(attr.mtime), attr.size))
         })
@@ -230,17 +237,17 @@ impl Nodes {
 
     /// Whether this is the ctime that the kernel was last told.
     pub(super) fn has_ctime(&self, ino: INodeNo, ctime: TimeSpec) -> bool {
-        self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.ctime == Some(ctime))
+        self.live.of(ino.0).get(&ino.0).is_some_and(|node| node.ctime == Some(ctime))
     }
 
     /// The group of an object that had the set-group-id bit when it was last seen.
     pub(super) fn set_gid_group(&self, ino: INodeNo) -> Option<u32> {
-        self.live.lock().expect("no panic holds it").get(&ino.0)?.set_gid_group
+        self.live.of(ino.0).get(&ino.0)?.set_gid_group
     }
 
     /// What a read through an open file is told without a question to the servers, where that is known.
     pub(super) fn unchanged(&self, ino: INodeNo) -> Option<Attr> {
-        let live = self.live.lock().expect("no panic holds it");
+        let live = self.live.of(ino.0);
         let content = &live.get(&ino.0)?.content;
         let (attr, alone) = content.written.as_deref().filter(|(_, alone)| Instant::now() < alone.until)?;
         content.as_before(attr, *alone)
@@ -250,7 +257,7 @@ impl Nodes {
     /// has written since, and not long ago. `lease` is the exclusive lease that covered the answer.
     pub(super) fn as_before(&self, lease: Option<Alone>, ino: INodeNo, changes: u64, attr: &Attr) -> Option<Attr> {
         let alone = lease?;
-        let mut live = self.live.lock().expect("no panic holds it");
+        let mut live = self.live.of(ino.0);
         let content = &mut live.get_mut(&ino.0)?.content;
         content.written_at.filter(|at| at.elapsed() < WRITTEN)?;
         let before = content.as_before(attr, alone)?;
@@ -262,65 +269,65 @@ impl Nodes {
 
     /// Of a closed file: the validity of its pages if the kernel may have any, and the size that it was last told.
     pub(super) fn cached_content(&self, ino: INodeNo) -> (Option<Validity>, u64) {
-        let live = self.live.lock().expect("no panic holds it");
+        let live = self.live.of(ino.0);
         live.get(&ino.0).map_or((None, 0), |node| (node.content.pages.as_deref().copied(), node.content.size))
     }
 
     /// A file was closed for the last time.
     pub(super) fn keep_pages(&self, ino: INodeNo, validity: Option<Validity>) {
-        self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.content.pages = validity.map(Box::new));
+        self.live.of(ino.0).entry(ino.0).and_modify(|node| node.content.pages = validity.map(Box::new));
     }
 
     /// Whether the kernel's listing of a directory is right still, for who opens it now; from now on it is.
     pub(super) fn keeps_listing(&self, ino: INodeNo, alone: Option<Alone>, order: Order) -> bool {
         let now = alone.map(|alone| (alone.since, order));
-        let mut live = self.live.lock().expect("no panic holds it");
+        let mut live = self.live.of(ino.0);
         live.get_mut(&ino.0).is_some_and(|node| std::mem::replace(&mut node.listed, now) == now && now.is_some())
     }
 
     /// The kernel is to drop its listing of a directory at the next open.
     pub(super) fn drop_listing(&self, ino: INodeNo) {
-        self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.listed = None);
+        self.live.of(ino.0).entry(ino.0).and_modify(|node| node.listed = None);
     }
 
     /// Whether the kernel has certainly checked permissions against this ownership.
     pub(super) fn has_owner(&self, ino: INodeNo, attr: &Attr) -> bool {
-        self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.owner == Some(Ownership::of(attr)))
+        self.live.of(ino.0).get(&ino.0).is_some_and(|node| node.owner == Some(Ownership::of(attr)))
     }
 
     /// The attributes of a directory, if it was sticky when it was last seen.
     pub(super) fn sticky_dir(&self, ino: INodeNo) -> Option<Attr> {
-        let live = self.live.lock().expect("no panic holds it");
+        let live = self.live.of(ino.0);
         live.get(&ino.0)?.dir.as_deref().filter(|attr| Ownership::of(attr).is_sticky_dir).cloned()
     }
 
     /// Notes the reply to a SETATTR. The kernel always applies that, under the lock that it also holds for its permission checks.
     pub(super) fn reset_owner(&self, ino: INodeNo, attr: &Attr) {
-        self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.owner = Some(Ownership::of(attr)));
+        self.live.of(ino.0).entry(ino.0).and_modify(|node| node.owner = Some(Ownership::of(attr)));
     }
 
     /// Whether the kernel already has this mtime for a file.
     pub(super) fn has_mtime(&self, ino: INodeNo, mtime: TimeSpec) -> bool {
-        self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.content.mtime == Some(mtime))
+        self.live.of(ino.0).get(&ino.0).is_some_and(|node| node.content.mtime == Some(mtime))
     }
 
     /// Whether this is the size that the kernel was last told for a file.
     pub(super) fn has_size(&self, ino: INodeNo, size: u64) -> bool {
-        self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.content.size == size)
+        self.live.of(ino.0).get(&ino.0).is_some_and(|node| node.content.size == size)
     }
 
     pub(super) fn is_dir(&self, ino: INodeNo) -> bool {
-        ino == INodeNo::ROOT || self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|n| n.dir.is_some())
+        ino == INodeNo::ROOT || self.live.of(ino.0).get(&ino.0).is_some_and(|n| n.dir.is_some())
     }
 
     /// Counts changes of a file; goes on with each that begins or ends.
     pub(super) fn changes_of(&self, ino: INodeNo) -> u64 {
-        self.live.lock().expect("no panic holds it").get(&ino.0).map_or(0, |node| node.content.changes)
+        self.live.of(ino.0).get(&ino.0).map_or(0, |node| node.content.changes)
     }
 
     /// The kernel was told an mtime that was asked for when there had been `changes`.
     pub(super) fn told(&self, lease: Option<Alone>, ino: INodeNo, changes: u64, mtime: TimeSpec) {
-        if let Some(node) = self.live.lock().expect("no panic holds it").get_mut(&ino.0)
+        if let Some(node) = self.live.of(ino.0).get_mut(&ino.0)
             && node.content.changes == changes
         {
             node.content.told = lease.map(|alone| (mtime, alone.since));
@@ -329,13 +336,13 @@ impl Nodes {
 
     /// A write through the kernel's pages begins.
     pub(super) fn writes(&self, ino: INodeNo) -> u64 {
-        let mut live = self.live.lock().expect("no panic holds it");
+        let mut live = self.live.of(ino.0);
         live.get_mut(&ino.0).map_or(0, |node| node.content.change())
     }
 
     /// It has ended; `begun` is what [`Nodes::writes`] gave.
     pub(super) fn wrote(&self, lease: Option<Alone>, ino: INodeNo, begun: u64, attr: Attr) {
-        let mut live = self.live.lock().expect("no panic holds it");
+        let mut live = self.live.of(ino.0);
         let Some(node) = live.get_mut(&ino.0) else { return };
         let undisturbed = node.content.changes == begun;
         node.content.change();
@@ -345,7 +352,7 @@ impl Nodes {
 
     /// Another change begins or ends: the kernel must look at the file anew.
     pub(super) fn changes(&self, ino: INodeNo) {
-        if let Some(node) = self.live.lock().expect("no panic holds it").get_mut(&ino.0) {
+        if let Some(node) = self.live.of(ino.0).get_mut(&ino.0) {
             node.content.change();
             node.content.told = None;
         }
@@ -359,7 +366,7 @@ impl Nodes {
         if ino == INodeNo::ROOT {
             return Ok(Gfid::ROOT);
         }
-        let live = self.live.lock().expect("no panic holds it");
+        let live = self.live.of(ino.0);
         live.get(&ino.0).map(|n| n.gfid).ok_or(Errno::ESTALE)
     }
 
@@ -371,23 +378,25 @@ impl Nodes {
 
     /// The kernel drops `lookups` of its references.
     pub(super) fn forget(&self, ino: INodeNo, lookups: u64) {
-        let mut live = self.live.lock().expect("no panic holds it");
-        if let Some(node) = live.get_mut(&ino.0) {
+        let mut index = self.index_mut();
+        let count_down = |node: &mut Node| {
             node.lookups = node.lookups.saturating_sub(lookups);
-            if node.lookups == 0 {
-                let mut index = self.index();
-                index.ids.remove(&identity(node.gfid));
-                index.place(&mut live, ino.0, None);
-                index.label(&mut live, ino.0, None);
-                live.remove(&ino.0);
-            }
-            resume::save(&self.journal, ino.0, live.get(&ino.0));
+            (node.gfid, node.lookups)
+        };
+        let Some((gfid, left)) = self.live.of(ino.0).get_mut(&ino.0).map(count_down) else { return };
+        if left == 0 {
+            index.ids.remove(&identity(gfid));
+            index.place(&self.live, ino.0, None);
+            index.label(&self.live, ino.0, None);
+            self.live.of(ino.0).remove(&ino.0);
         }
+        resume::save(&self.journal, ino.0, self.live.of(ino.0).get(&ino.0));
     }
 }
 
 impl Index {
-    fn label(&mut self, live: &mut HashMap<u64, Node>, number: u64, label: Option<Place>) {
+    fn label(&mut self, live: &Sharded<Node>, number: u64, label: Option<Place>) {
+        let mut live = live.of(number);
         let Some(node) = live.get_mut(&number) else { return };
         if let Some(old) = std::mem::replace(&mut node.label, label.clone()).filter(|old| self.files.get(old) == Some(&number)) {
             self.files.remove(&old);
@@ -395,7 +404,8 @@ impl Index {
         self.files.extend(label.map(|label| (label, number)));
     }
 
-    fn place(&mut self, live: &mut HashMap<u64, Node>, number: u64, place: Option<Place>) {
+    fn place(&mut self, live: &Sharded<Node>, number: u64, place: Option<Place>) {
+        let mut live = live.of(number);
         let Some(node) = live.get_mut(&number).filter(|node| node.place != place) else { return };
         if let Some(old) = std::mem::replace(&mut node.place, place.clone())
             && self.dirs.get(&old) == Some(&number)
@@ -441,8 +451,8 @@ impl Node {
         }
     }
 
-    fn name(&self) -> Option<(Gfid, &[u8])> {
-        self.place.as_ref().or(self.label.as_ref()).map(|(parent, name)| (*parent, &name[..]))
+    fn name(&self) -> Option<Place> {
+        self.place.as_ref().or(self.label.as_ref()).cloned()
     }
 
     fn note(&mut self, attr: &Attr) {
@@ -464,13 +474,13 @@ pub(super) const fn identity(gfid: Gfid) -> Gfid {
 }
 
 /// The id for an object that has none.
-fn free_id(live: &HashMap<u64, Node>, gfid: Gfid) -> u64 {
+fn free_id(live: &Sharded<Node>, gfid: Gfid) -> u64 {
     if gfid == Gfid::ROOT {
         return INodeNo::ROOT.0;
     }
     let mut number = (u128::from_be_bytes(gfid.0) >> 64) as u64;
     // 0 is no node and 1 is the root's.
-    while number <= 1 || live.contains_key(&number) {
+    while number <= 1 || live.of(number).contains_key(&number) {
         number = number.wrapping_add(1);
     }
     number

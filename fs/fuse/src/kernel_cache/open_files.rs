@@ -9,9 +9,9 @@ use super::overlaps::Overlaps;
 use super::pages::{Pages, WHOLE, Work};
 use super::validity::Validity;
 use crate::nodes::Nodes;
+use crate::sharded::Sharded;
 use brickraft_vocabulary::caller::User;
 use fuser::INodeNo;
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -188,26 +188,20 @@ impl Drop for Transfer {
     }
 }
 
-/// Each open file with the number of its handles.
-type Table = HashMap<INodeNo, (Arc<OpenFile>, usize)>;
-
 /// The open files of a mount. The [`Validity`] of a closed file stays with its node.
 pub(crate) struct OpenFiles {
-    files: Mutex<Table>,
+    /// Each with the number of its handles.
+    files: Sharded<(Arc<OpenFile>, usize)>,
     nodes: Arc<Nodes>,
 }
 
 impl OpenFiles {
     pub(super) fn new(nodes: &Arc<Nodes>) -> Self {
-        Self { files: Mutex::default(), nodes: Arc::clone(nodes) }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.files.lock().expect("no panic holds it")
+        Self { files: Sharded::default(), nodes: Arc::clone(nodes) }
     }
 
     pub(crate) fn get(&self, ino: INodeNo) -> Option<Arc<OpenFile>> {
-        self.lock().get(&ino).map(|(file, _)| Arc::clone(file))
+        self.files.of(ino.0).get(&ino.0).map(|(file, _)| Arc::clone(file))
     }
 
     /// The file, if it was opened for reading.
@@ -216,13 +210,13 @@ impl OpenFiles {
     }
 
     pub(super) fn all(&self) -> Vec<Arc<OpenFile>> {
-        self.lock().values().map(|(file, _)| Arc::clone(file)).collect()
+        self.files.collect(|_, (file, _)| Some(Arc::clone(file)))
     }
 
     /// Counts a handle. `reader` is its thread and user, unless it is write-only.
     pub(crate) fn opened(&self, ino: INodeNo, reader: Option<(u32, User)>, may_map: bool) {
-        let mut files = self.lock();
-        let (file, handles) = files.entry(ino).or_insert_with(|| {
+        let mut files = self.files.of(ino.0);
+        let (file, handles) = files.entry(ino.0).or_insert_with(|| {
             let (validity, size_max) = self.nodes.cached_content(ino);
             let state = State {
                 pages: Pages::new(validity.is_some(), size_max),
@@ -241,11 +235,11 @@ impl OpenFiles {
     }
 
     pub(crate) fn closed(&self, ino: INodeNo) {
-        let mut files = self.lock();
-        let Some((_, handles)) = files.get_mut(&ino) else { return };
+        let mut files = self.files.of(ino.0);
+        let Some((_, handles)) = files.get_mut(&ino.0) else { return };
         *handles -= 1;
         if *handles == 0
-            && let Some((file, _)) = files.remove(&ino)
+            && let Some((file, _)) = files.remove(&ino.0)
         {
             let state = file.state();
             let validity = if state.pages.is_stale() { Validity::default() } else { state.validity };

@@ -19,20 +19,21 @@ pub(super) struct CachedAcl {
 impl Nodes {
     /// The kernel is about to read and cache an ACL. `lease` is the exclusive lease.
     pub(crate) fn reads_acl(&self, ino: INodeNo, lease: Option<Alone>) {
-        if let Some(node) = self.live.lock().expect("no panic holds it").get_mut(&ino.0) {
+        if let Some(node) = self.live.of(ino.0).get_mut(&ino.0) {
             node.acl.get_or_insert(CachedAcl { ctime: node.ctime, exclusive_since: lease.map(|lease| lease.since) });
         }
     }
 
     /// Whether another client may have changed an ACL since then. `lease` is the exclusive lease that covers `attr`.
     pub(crate) fn has_stale_acl(&self, attr: &Attr, lease: Option<Alone>) -> bool {
-        let live = self.live.lock().expect("no panic holds it");
-        let cached = self.id_of(attr.gfid).and_then(|ino| live.get(&ino.0)?.acl.as_ref());
+        let Some(ino) = self.id_of(attr.gfid) else { return false };
+        let live = self.live.of(ino.0);
+        let cached = live.get(&ino.0).and_then(|node| node.acl.as_ref());
         cached.is_some_and(|acl| acl.ctime != Some(attr.ctime) && lease.is_none_or(|lease| acl.exclusive_since != Some(lease.since)))
     }
 
     /// The caller invalidates the kernel's ACLs next.
     pub(crate) fn forget_acl(&self, ino: INodeNo) {
-        self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.acl = None);
+        self.live.of(ino.0).entry(ino.0).and_modify(|node| node.acl = None);
     }
 }

@@ -3,7 +3,7 @@
 use super::{Content, Index, Node, Nodes, Place, identity};
 use brickraft_vocabulary::fop::{Attr, Gfid};
 use brickraft_vocabulary::journal::{Journal, Saved, Table};
-use std::sync::Mutex;
+use std::sync::RwLock;
 
 /// The fields of [`Node`], by node id.
 const NODES: Table<u64, (Gfid, u64, Option<Box<Attr>>, Option<Place>, Option<u32>)> = Table::new("node");
@@ -14,22 +14,23 @@ pub(super) fn save(journal: &Journal, number: u64, node: Option<&Node>) {
 
 impl Nodes {
     pub(crate) fn new(journal: &Journal) -> Self {
-        let index = Mutex::new(Index { journal: journal.clone(), ..Index::default() });
-        Self { live: Mutex::default(), index, journal: journal.clone() }
+        let index = RwLock::new(Index { journal: journal.clone(), ..Index::default() });
+        Self { live: Default::default(), index, journal: journal.clone() }
     }
 
     pub(crate) fn save(&self) {
-        self.live.lock().expect("no panic holds it").iter().for_each(|(number, node)| save(&self.journal, *number, Some(node)));
+        let numbers = self.live.collect(|number, _| Some(number));
+        numbers.into_iter().for_each(|number| save(&self.journal, number, self.live.of(number).get(&number)));
     }
 
     pub(crate) fn restore(&self, saved: &Saved) -> std::io::Result<()> {
-        let (mut live, mut index) = (self.live.lock().expect("no panic holds it"), self.index());
+        let mut index = self.index_mut();
         for (number, (gfid, lookups, dir, place, set_gid_group)) in saved.rows(NODES)? {
             index.ids.insert(identity(gfid), number);
             index.dirs.extend(place.clone().map(|place| (place, number)));
             // The kernel may have any pages, even with writes that were lost.
             let content = Content { pages: Some(Box::default()), ..Content::default() };
-            live.insert(
+            self.live.of(number).insert(
                 number,
                 Node {
                     gfid,
