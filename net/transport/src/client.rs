@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 
 /// How often a waiting call asks whether it shall go on waiting.
 const WAIT_SLICE: Duration = Duration::from_millis(200);
+/// A socket's timeout can end early by one tick of the kernel's clock.
+const TICK_MAX: Duration = Duration::from_millis(10);
 /// Small answers are read with one system call of this size.
 const READ_BYTES: usize = 8 << 10;
 
@@ -133,6 +135,8 @@ pub struct Connection {
     answered: u64,
     /// What the server said last by itself.
     heard: u64,
+    /// The socket's timeout for reads.
+    wait_slice: Duration,
 }
 
 impl Connection {
@@ -186,7 +190,7 @@ impl Connection {
         first.extend_from_slice(&encode(0, hello, 0));
         socket.write_all(&first)?;
         socket.flush()?;
-        Ok(Self { stream: BufReader::with_capacity(READ_BYTES, socket), sent: 0, answered: 0, heard: 0 })
+        Ok(Self { stream: BufReader::with_capacity(READ_BYTES, socket), sent: 0, answered: 0, heard: 0, wait_slice: WAIT_SLICE })
     }
 
     /// Sends a request and waits for its answer. `go_on` is asked five times a second; when it says no,
@@ -288,6 +292,14 @@ impl Connection {
     /// # Errors
     /// The connection's own, `TimedOut` after `patience`, `InvalidData` for nonsense.
     pub fn listen(&mut self, patience: Duration) -> io::Result<Bytes> {
+        // Nothing else can end this wait, so a quiet connection need not wake its thread five times a second.
+        if std::mem::replace(&mut self.wait_slice, patience) != patience {
+            let slice = Some(patience + TICK_MAX);
+            match self.stream.get_ref() {
+                Socket::Tcp(stream) | Socket::Tls(_, stream) => stream.set_read_timeout(slice)?,
+                Socket::Unix(stream) => stream.set_read_timeout(slice)?,
+            }
+        }
         let mut wait = patiently(|waited| waited < patience);
         let (header, head) = self.read_head(&mut wait)?;
         self.receive(header.payload_len, &mut wait)?;

@@ -3,7 +3,6 @@
 //! - [`crate::cache::writeback`] answers from the [cache](crate::cache::metadata), defers changes, and orders all other requests behind them.
 //! - [`crate::cache::prefetch`] fetches listings and small files before they are needed.
 //! - [`direct_reads`] sends reads straight to a brick.
-//! - [`Renewal`] keeps the leases alive.
 //!
 //! Each has its own lock. That of write-back is taken first, and no lock is held during a request.
 
@@ -21,7 +20,7 @@ pub(crate) mod writeback;
 use crate::cache::prefetch::Prefetcher;
 use crate::cache::writeback::{Needs, Replayer, WriteBack, last_outcome};
 use crate::config::client_options::Behind;
-use crate::group::lease::{LeaseClient, Renew, Renewal};
+use crate::group::lease::LeaseClient;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::errseq::WriteErrors;
@@ -33,36 +32,12 @@ use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::{Locked, Through};
 use std::sync::Arc;
-use std::time::Instant;
 
 /// See the module's text. `V` is the client of one replica group.
 pub(crate) struct WriteBehind<V: Translator> {
     writeback: Arc<WriteBack<V>>,
     prefetcher: Arc<Prefetcher<V>>,
     reader: Arc<direct_reads::Reader<V>>,
-    /// The renewal thread has only a weak reference to it.
-    _upkeep: Arc<Upkeep<V>>,
-}
-
-/// The periodic work of the renewal thread.
-struct Upkeep<V> {
-    writeback: Arc<WriteBack<V>>,
-    prefetcher: Arc<Prefetcher<V>>,
-}
-
-impl<V: LeaseClient> Renew for Upkeep<V> {
-    fn renew(&self) -> Instant {
-        self.prefetcher.expire();
-        self.writeback.renew()
-    }
-
-    fn try_idle(&self) -> bool {
-        let is_idle = !self.writeback.state().queue().has_changes();
-        if is_idle {
-            self.prefetcher.clear();
-        }
-        is_idle
-    }
 }
 
 impl<V: LeaseClient> WriteBehind<V> {
@@ -73,12 +48,8 @@ impl<V: LeaseClient> WriteBehind<V> {
 
     /// `errors` are those of the whole mount.
     pub(crate) fn with_errors(volume: V, errors: Arc<WriteErrors>, options: impl Fn() -> Behind + Send + Sync + 'static) -> Self {
-        let upkeep = Arc::<Upkeep<V>>::new_cyclic(|me| {
-            let writeback = WriteBack::new(volume, errors, Box::new(options), Renewal::new(me.clone()));
-            Upkeep { prefetcher: Prefetcher::new(Arc::clone(&writeback)), writeback }
-        });
-        let (writeback, prefetcher) = (Arc::clone(&upkeep.writeback), Arc::clone(&upkeep.prefetcher));
-        Self { reader: direct_reads::Reader::new(Arc::clone(&writeback)), writeback, prefetcher, _upkeep: upkeep }
+        let writeback = WriteBack::new(volume, errors, Box::new(options));
+        Self { reader: direct_reads::Reader::new(Arc::clone(&writeback)), prefetcher: Prefetcher::new(Arc::clone(&writeback)), writeback }
     }
 
     /// Without a replayer, undelivered changes fail.
@@ -87,8 +58,13 @@ impl<V: LeaseClient> WriteBehind<V> {
         self
     }
 
-    /// See [`crate::cache::unsynced::Unsynced::tend`].
-    pub(crate) fn tend_unsynced(&self) {
+    /// Frees prefetched files that nobody reads, and does [`crate::cache::unsynced::Unsynced::tend`].
+    pub(crate) fn tend(&self) {
+        if self.writeback.is_in_use() {
+            self.prefetcher.expire()
+        } else {
+            self.prefetcher.clear()
+        }
         self.writeback.unsynced().tend(self.client(), driver::now());
     }
 

@@ -24,7 +24,7 @@ use rand::{RngExt, SeedableRng};
 use std::collections::HashMap;
 use std::sync::Weak;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A group's primary, which gives leases.
 struct Primary {

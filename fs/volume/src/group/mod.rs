@@ -88,7 +88,8 @@ pub(crate) struct Client {
     /// Gives leases back.
     lease_holder: OnceLock<Weak<dyn LeaseHolder>>,
     pub(crate) view: Arc<View>,
-    idle: Mutex<Vec<(BrickId, Box<dyn Connection>)>>,
+    /// The last one is used first. Each with the time of its last use.
+    idle: Mutex<Vec<(BrickId, Box<dyn Connection>, Instant)>>,
 }
 
 /// One operation on its way.
@@ -393,8 +394,8 @@ impl Client {
         {
             let mut idle = self.idle.lock().expect("no panic holds it");
             // Connections to a brick that is no longer primary will not be used again.
-            idle.retain(|(brick, _)| *brick == route.primary);
-            if let Some((_, connection)) = idle.pop() {
+            idle.retain(|(brick, ..)| *brick == route.primary);
+            if let Some((_, connection, _)) = idle.pop() {
                 return Ok(connection);
             }
         }
@@ -422,8 +423,16 @@ impl Client {
     fn keep(&self, brick: BrickId, connection: Box<dyn Connection>) {
         let mut idle = self.idle.lock().expect("no panic holds it");
         if idle.len() < self.options.idle_max {
-            idle.push((brick, connection));
+            idle.push((brick, connection, driver::now()));
         }
+    }
+
+    /// Closes the connections that a burst of requests has left, since each takes a descriptor at the server. One stays if none is in use.
+    fn close_surplus_connections(&self) {
+        let (is_busy, mut idle) = (self.session.has_requests(), self.idle.lock().expect("no panic holds it"));
+        let unused = idle.iter().take_while(|(.., used)| driver::since(*used) >= lease::IDLE_AFTER).count();
+        let surplus = if is_busy { unused } else { unused.min(idle.len().saturating_sub(1)) };
+        idle.drain(..surplus);
     }
 
     fn call_through(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {

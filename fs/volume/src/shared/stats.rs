@@ -25,6 +25,7 @@ pub const CONFLICT_COST: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub(crate) struct Stats {
     round_trips: Histogram,
+    round_trip_min_us: AtomicU64,
     cache_hits: AtomicU64,
     cache_misses: AtomicU64,
     deferred: AtomicU64,
@@ -68,7 +69,7 @@ pub struct Snapshot {
 impl Default for Stats {
     fn default() -> Self {
         let (cache_hits, cache_misses, deferred, contention) = Default::default();
-        Self { round_trips: Histogram::of_operations(), cache_hits, cache_misses, deferred, contention }
+        Self { round_trips: Histogram::of_operations(), round_trip_min_us: u64::MAX.into(), cache_hits, cache_misses, deferred, contention }
     }
 }
 
@@ -76,6 +77,14 @@ impl Stats {
     /// A brick has answered a request after `time`.
     pub(crate) fn round_trip(&self, time: Duration) {
         self.round_trips.record(time);
+        if time < self.link_delay() {
+            self.round_trip_min_us.fetch_min(time.as_micros() as u64, Relaxed);
+        }
+    }
+
+    /// The shortest round trip so far.
+    pub(crate) fn link_delay(&self) -> Duration {
+        Duration::from_micros(self.round_trip_min_us.load(Relaxed))
     }
 
     pub(crate) fn cache_hit(&self) {

@@ -114,7 +114,8 @@ impl VolumeClient {
             Distribute::new(Box::new(source), move |group| client(group, groups.clone())).with_errors(Arc::clone(&errors))
         });
         view.lock_fence().attach(Arc::<Groups>::downgrade(&groups));
-        let (stripe, read_ahead) = (Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors))), Arc::default());
+        let stripe = Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors)));
+        let read_ahead = Arc::new(ReadAhead::new(Arc::clone(view.stats())));
         let browser = Browser::new(Arc::clone(&view), Arc::clone(&groups));
         Self { view, groups, stripe, read_ahead, browser, errors, closed: Once::new(), owns_sessions: false, top: Top(Gfid::ROOT), key }
     }

@@ -51,7 +51,7 @@ fn tend_unsynced(groups: &Weak<Distribute<WriteBehind<GroupClient>>>) {
     loop {
         thread::sleep(NOTICE);
         let Some(groups) = groups.upgrade() else { return };
-        groups.router.clients().for_each(WriteBehind::tend_unsynced);
+        groups.router.clients().for_each(WriteBehind::tend);
         brickraft_driver::buffer::release_if_idle();
     }
 }

@@ -1,12 +1,13 @@
 //! Reads ahead of a sequential reader by as much as bandwidth and delay need, across the chunks of a striped file.
 //!
 //! The kernel keeps about 2 MiB in flight, straight into its own pages. That is best while reads are fast, so this starts only once they are
-//! slow. The window grows while the reader has to wait, and shrinks when requests only queue up.
+//! slow, or spend most of their time on the way. The window grows while the reader has to wait, and shrinks when requests only queue up.
 //!
 //! Blocks are valid under the file's lease: a change by another mount shows in the cache generation of its head, and this mount's own
 //! changes drop them.
 
 use crate::group::direct::{map_result, read_into_new};
+use crate::shared::stats::Stats;
 use crate::stripe::Stripe;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::sync::{Mutex, MutexGuard};
@@ -28,8 +29,9 @@ const BLOCKS_MAX: usize = 64;
 const WINDOW_MAX: u64 = 32;
 /// The first window of a striped file. It reaches beyond a head of the default size, so that the other groups start at once.
 const STRIPED_WINDOW: u64 = 12;
-/// Files whose readers are followed.
-const STREAMS_MAX: usize = 256;
+const SHARDS: usize = 16;
+/// Files whose readers are followed, in each part of the table.
+const STREAMS_MAX: usize = 32;
 /// The kernel's read-ahead makes no shorter requests once it has found a stream.
 const STREAM_READ_BYTES_MIN: usize = 128 << 10;
 /// Its requests arrive out of order by up to this much.
@@ -37,6 +39,8 @@ const REORDER_BYTES: u64 = 2 * UNIT;
 /// So many slow reads in a row start the read-ahead.
 const SLOW_READS: u32 = 3;
 const SLOW: Duration = Duration::from_millis(5);
+/// With a shorter round trip the kernel's read-ahead covers 2 GiB/s, and the extra copy would cost more than it gains.
+const LINK_DELAY_MIN: Duration = Duration::from_millis(1);
 /// A stream that nobody reads for so long is dropped, and a blocking request for a block waits no longer. The window shrinks once
 /// a block takes a quarter of this.
 const IDLE_MAX: Duration = Duration::from_secs(3);
@@ -96,30 +100,42 @@ impl Stream {
 }
 
 /// See the module's text.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ReadAhead {
-    streams: Mutex<HashMap<Gfid, Stream>>,
+    /// In parts by file, so that requests about different files do not contend.
+    streams: [Mutex<HashMap<Gfid, Stream>>; SHARDS],
+    stats: Arc<Stats>,
     /// Each block holds a reference.
     blocks: Arc<()>,
 }
 
 impl ReadAhead {
-    fn streams(&self) -> MutexGuard<'_, HashMap<Gfid, Stream>> {
-        self.streams.lock().expect("no panic holds it")
+    pub(crate) fn new(stats: Arc<Stats>) -> Self {
+        Self { streams: Default::default(), stats, blocks: Arc::default() }
+    }
+
+    fn streams(&self, file: Gfid) -> MutexGuard<'_, HashMap<Gfid, Stream>> {
+        self.streams[usize::from(file.0[15]) % SHARDS].lock().expect("no panic holds it")
+    }
+
+    fn is_slow(&self, took: Duration) -> bool {
+        took >= SLOW || (LINK_DELAY_MIN.max(took / 2)..=took).contains(&self.stats.link_delay())
     }
 
     /// To be called when an operation has ended.
     pub(crate) fn invalidate(&self, fop: &Fop) {
         match fop.effects() {
             Effects::Change(_, Change::Xattr(..) | Change::Layout(_) | Change::Project) => {}
-            Effects::Change(gfid, _) | Effects::Close(gfid) => drop(self.streams().remove(&gfid)),
+            Effects::Change(gfid, _) | Effects::Close(gfid) => drop(self.streams(gfid).remove(&gfid)),
             _ => {}
         }
     }
 
     /// Frees the blocks of readers that have stopped. To be called periodically.
     pub(crate) fn expire(&self) {
-        self.streams().retain(|_, stream| driver::since(stream.used) < IDLE_MAX);
+        for streams in &self.streams {
+            streams.lock().expect("no panic holds it").retain(|_, stream| driver::since(stream.used) < IDLE_MAX);
+        }
     }
 
     /// See [`Translator::submit_read`]. The caller is non-blocking.
@@ -150,8 +166,8 @@ impl ReadAhead {
     fn timed(self: &Arc<Self>, file: Gfid, read: Box<dyn PendingRead>) -> Box<dyn PendingRead> {
         let (this, began) = (Arc::clone(self), driver::now());
         map_result(read, move |len| {
-            if let (Some(_), Some(stream)) = (len, this.streams().get_mut(&file)) {
-                stream.slow_reads = if driver::since(began) >= SLOW { stream.slow_reads.saturating_add(1) } else { 0 };
+            if let (Some(_), Some(stream)) = (len, this.streams(file).get_mut(&file)) {
+                stream.slow_reads = if this.is_slow(driver::since(began)) { stream.slow_reads.saturating_add(1) } else { 0 };
                 stream.window = stream.window.max(u64::from(stream.slow_reads >= SLOW_READS));
             }
             len
@@ -160,7 +176,7 @@ impl ReadAhead {
 
     /// Notes a read; true if its file is being read ahead.
     fn follow(&self, file: Gfid, offset: u64, len: u64) -> bool {
-        let mut streams = self.streams();
+        let mut streams = self.streams(file);
         if streams.len() >= STREAMS_MAX && !streams.contains_key(&file) {
             return false;
         }
@@ -179,7 +195,7 @@ impl ReadAhead {
             Ok(head) if head.generation.is_some() => return Some(head),
             other => other.is_err(),
         };
-        let window = self.streams().get_mut(&file).map(|stream| {
+        let window = self.streams(file).get_mut(&file).map(|stream| {
             stream.generation = None;
             std::mem::take(&mut stream.window)
         })?;
@@ -192,7 +208,7 @@ impl ReadAhead {
 
     /// Adds the blocks that the window lacks. The caller must fetch them.
     fn fill_window(&self, file: Gfid, head: &Head) -> Option<Vec<(u64, Arc<Block>)>> {
-        let mut streams = self.streams();
+        let mut streams = self.streams(file);
         let stream = streams.get_mut(&file)?;
         if std::mem::replace(&mut stream.generation, head.generation) != head.generation {
             stream.blocks.clear();
@@ -215,7 +231,7 @@ impl ReadAhead {
 
     /// The blocks of a range, if the stream has all of them.
     fn blocks_of(&self, file: Gfid, range: &Range<u64>) -> Option<Vec<Arc<Block>>> {
-        let streams = (!range.is_empty()).then(|| self.streams())?;
+        let streams = (!range.is_empty()).then(|| self.streams(file))?;
         let blocks = &streams.get(&file)?.blocks;
         (range.start / UNIT..range.end.div_ceil(UNIT)).map(|index| blocks.get(&index).cloned()).collect()
     }
@@ -230,7 +246,7 @@ impl ReadAhead {
                 None => return waiters.push(Waiter { had_to_wait: true, ..waiter }),
             }
         }
-        let is_followed = self.streams().get_mut(&waiter.file).map(|Stream { window, .. }| {
+        let is_followed = self.streams(waiter.file).get_mut(&waiter.file).map(|Stream { window, .. }| {
             let wanted = if took >= IDLE_MAX / 4 { window.saturating_sub(1) } else { *window + 2 * u64::from(waiter.had_to_wait) };
             *window = wanted.clamp(1, WINDOW_MAX);
         });

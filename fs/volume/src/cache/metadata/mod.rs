@@ -4,6 +4,7 @@
 //! ends ([`MetadataCache::touch`]). A reply is cached only for objects that have no change in flight, and no stamp later than its request.
 
 mod leased;
+mod misses;
 mod pages;
 mod requests;
 mod shown;
@@ -34,10 +35,6 @@ const NAMES_MAX: usize = 500_000;
 /// How long attributes are cached. The servers themselves change only the root's: its owner is an option of the volume.
 const FRESH: Duration = Duration::from_secs(60);
 const FRESH_ROOT: Duration = Duration::from_secs(1);
-/// After so many look-ups of unknown names a directory is listed, then page by page after so many more, up to the last number.
-const MISSES: u32 = 6;
-const MISSES_MORE: u32 = 8;
-const MISSES_MAX: u32 = 32 * MISSES_MORE;
 /// What an entry of a listing counts beside its name, in bytes.
 const ENTRY_BYTES: usize = 128;
 
@@ -550,21 +547,6 @@ impl MetadataCache {
 
     pub(crate) fn is_empty_dir(&self, dir: Gfid) -> bool {
         self.whole(dir).is_some_and(|known| !known.names.values().any(|name| self.is_valid(dir, name)))
-    }
-
-    /// A name was looked up that is not cached: where to go on with a listing, if that is worth it by now.
-    pub(crate) fn next_page(&mut self, dir: Gfid) -> Option<u64> {
-        let dir = &mut self.leased_entry(dir, &Parts::CONTENT)?.dir;
-        dir.misses = dir.misses.saturating_add(1);
-        let is_time = dir.misses == MISSES || dir.misses.is_multiple_of(MISSES_MORE);
-        let cookie = match dir.with_attrs {
-            _ if !dir.is_whole => dir.next.unwrap_or(0),
-            // The names are known, but a lookup needs the attributes too.
-            Progress::Start => 0,
-            Progress::After(cookie) => cookie,
-            Progress::End => return None,
-        };
-        (is_time && dir.misses < MISSES_MAX).then_some(cookie)
     }
 }
 

@@ -1,6 +1,7 @@
 //! The order in which a depth-first walk visits the cached listings.
 
-use super::{MISSES, MetadataCache, Name};
+use super::misses::MISSES_FIRST;
+use super::{MetadataCache, Name};
 use brickraft_vocabulary::fop::{DirEntry, FileKind, Gfid};
 
 impl MetadataCache {
@@ -27,7 +28,7 @@ impl MetadataCache {
     /// Whether `gfid` was last listed in a directory whose names a process looks up, instead of listing them.
     pub(crate) fn is_listed_for_lookups(&self, gfid: Gfid) -> bool {
         let dir = self.object(gfid).and_then(|object| self.object(object.position?.0));
-        dir.is_some_and(|dir| dir.dir.misses >= MISSES)
+        dir.is_some_and(|dir| dir.dir.misses >= MISSES_FIRST)
     }
 
     /// The objects that a walk reaches after `start`, within `steps` steps. It skips directories whose listings are not cached.

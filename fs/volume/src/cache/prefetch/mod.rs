@@ -132,8 +132,11 @@ impl<V: LeaseClient> Prefetcher<V> {
 
     /// Lists a directory in which many lookups miss.
     fn fetch_next_page(&self, caller: &Caller, dir: Gfid) -> bool {
-        let Some(cookie) = self.writeback.state().cache_mut().next_page(dir) else { return false };
-        self.ask(caller, &[Step::plain(Fop::ReadDir { gfid: dir, cookie, bytes: PAGE_BYTES, plus: true })]).is_ok()
+        let Some((cookie, bytes)) = self.writeback.state().cache_mut().next_page(dir, self.writeback.client().stats().link_delay()) else {
+            return false;
+        };
+        // Its size tells how many pages are left.
+        self.ask(caller, &[Fop::ReadDir { gfid: dir, cookie, bytes, plus: true }, Fop::GetAttr { gfid: dir }].map(Step::plain)).is_ok()
     }
 
     /// Fetches what is needed to defer changes in a directory, once it is changed repeatedly.

@@ -48,7 +48,7 @@ use crate::cache::leases::spare::SpareBuckets;
 use crate::cache::metadata::MetadataCache;
 use crate::cache::unsynced::Unsynced;
 use crate::config::client_options::Behind;
-use crate::group::lease::{LeaseClient, RENEW_INTERVAL, Renewal};
+use crate::group::lease::{LeaseClient, RENEW_INTERVAL, Renew, Renewal};
 use brickraft_driver as driver;
 use brickraft_driver::buffer::Buffer;
 use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
@@ -167,17 +167,28 @@ impl<V> WriteBack<V> {
 }
 
 impl<V: LeaseClient> WriteBack<V> {
-    pub(crate) fn new(
-        volume: V,
-        errors: Arc<WriteErrors>,
-        options: Box<dyn Fn() -> Behind + Send + Sync>,
-        renewal: Arc<Renewal>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(volume: V, errors: Arc<WriteErrors>, options: Box<dyn Fn() -> Behind + Send + Sync>) -> Arc<Self> {
         let (unsynced, state) = (Unsynced::new(Arc::clone(&errors)), Mutex::new(State { errors, ..State::default() }));
         let (room, replayer, work, done) = Default::default();
-        let this = Arc::new_cyclic(|me| Self { me: me.clone(), volume, options, state, room, renewal, unsynced, replayer, work, done });
+        let this = Arc::<Self>::new_cyclic(|me| Self {
+            me: me.clone(),
+            volume,
+            options,
+            state,
+            room,
+            renewal: Renewal::new(me.clone()),
+            unsynced,
+            replayer,
+            work,
+            done,
+        });
         this.volume.set_holder(Arc::<Self>::downgrade(&this));
         this
+    }
+
+    /// Whether the leases were used a short while ago.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.renewal.is_in_use()
     }
 
     /// The scope and expiry of the mount's leases.
@@ -312,15 +323,6 @@ impl<V: LeaseClient> WriteBack<V> {
         self.wake_sender(&mut state);
     }
 
-    /// Measures the free space if that is due. Without a session, that renews the leases. Returns when it is due next.
-    pub(crate) fn renew(&self) -> Instant {
-        if self.volume.has_session() && !self.room.was_used() {
-            return driver::now() + RENEW_INTERVAL;
-        }
-        let recent = self.room.measured().filter(|measured| driver::since(*measured) < RENEW_INTERVAL);
-        recent.unwrap_or_else(|| self.measure_room(&Caller::new(0, User::default()))) + RENEW_INTERVAL
-    }
-
     /// Returns when the request was sent.
     pub(crate) fn measure_room(&self, caller: &Caller) -> Instant {
         let (asked, used) = (driver::now(), self.room.used());
@@ -330,5 +332,21 @@ impl<V: LeaseClient> WriteBack<V> {
         };
         self.room.measure(free, asked, used);
         asked
+    }
+}
+
+impl<V: LeaseClient> Renew for WriteBack<V> {
+    /// The request measures the free space too.
+    fn renew(&self) -> Instant {
+        // The volume was upgraded meanwhile.
+        if self.volume.has_session() {
+            return driver::now() + RENEW_INTERVAL;
+        }
+        let recent = self.room.measured().filter(|measured| driver::since(*measured) < RENEW_INTERVAL);
+        recent.unwrap_or_else(|| self.measure_room(&Caller::new(0, User::default()))) + RENEW_INTERVAL
+    }
+
+    fn try_idle(&self) -> bool {
+        !self.state().queue.has_changes()
     }
 }

@@ -55,7 +55,7 @@ impl<V: LeaseClient> WriteBack<V> {
     pub(crate) fn note_use(&self, state: &mut State) {
         self.volume.note_use();
         self.start_sender(state);
-        if let Err(e) = self.renewal.note_use() {
+        if let Err(e) = self.renewal.note_use(self.volume.has_session()) {
             state.spawn_failed("lease-renewal", &e);
         }
     }
@@ -119,10 +119,16 @@ impl<V: LeaseClient> WriteBack<V> {
         state.queue.take()
     }
 
+    /// Without a session, the renewals measure the free space.
+    fn add_question(&self, request: &mut Request) -> Option<u64> {
+        self.volume.has_session().then(|| self.room.add_question(request))?
+    }
+
     fn send(&self, batch: Batch) {
-        let (fsyncs, author, (operations, request)) = (batch.fsyncs(), batch.author, batch.into_request());
-        let began = driver::now();
-        let outcomes = self.request(&author.caller(), &request.steps, &request.payload);
+        let (fsyncs, author, (operations, mut request)) = (batch.fsyncs(), batch.author, batch.into_request());
+        let (began, question) = (driver::now(), self.add_question(&mut request));
+        let mut outcomes = self.request(&author.caller(), &request.steps, &request.payload);
+        self.room.take_answer(question, &mut request, &mut outcomes);
         let sent = Sent { operations, request, outcomes };
         if sent.needs_replay() {
             return self.redeliver(author, vec![sent]);
@@ -146,14 +152,17 @@ impl<V: LeaseClient> WriteBack<V> {
         let (mut next, mut in_flight, mut undelivered, mut bytes) = (Some(first), VecDeque::new(), Vec::new(), 0);
         loop {
             let expects_more = next.as_ref().is_some_and(Batch::is_bulk);
-            if let Some((operations, request)) = next.take().map(Batch::into_request) {
-                in_flight.push_back((operations, self.volume.verifier(), driver::now()));
+            if let Some((operations, mut request)) = next.take().map(Batch::into_request) {
+                in_flight.push_back((operations, self.volume.verifier(), driver::now(), self.add_question(&mut request)));
                 bytes += request.payload.len();
                 pipeline.send(request);
             } else {
-                let Some(((operations, verifier, sent), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else {
+                let Some(((operations, verifier, sent, question), (mut request, mut outcomes))) =
+                    in_flight.pop_front().zip(pipeline.receive())
+                else {
                     break;
                 };
+                self.room.take_answer(question, &mut request, &mut outcomes);
                 let Request { steps, payload } = &request;
                 bytes -= payload.len();
                 tracker.note((author.user, verifier), steps, payload, &outcomes);

@@ -182,6 +182,7 @@ impl Client {
 
     /// The grant for the next heartbeat. It also starts the work that has become due.
     pub(super) fn next_heartbeat(&self) -> Option<(BrickId, u64)> {
+        self.close_surplus_connections();
         let (life, is_idle, state) = (self.view.life(), self.is_idle(), self.grant.state());
         let (grant, has_unused_scope) = ((state.extended_at == Some(life)).then_some((life.0, state.id)), state.has_unused_scope());
         drop(state);

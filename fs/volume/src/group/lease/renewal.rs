@@ -1,5 +1,4 @@
-//! The thread that measures the free space while a group is written. Below format level 5 that request also renews the leases, so it
-//! is sent during any use.
+//! The thread that renews the leases below format level 5, while a group is in use. From that level on, heartbeats do.
 //!
 //! It is separate from the sender, so that a long transfer does not let the leases expire, and a renewal does not leave the link idle.
 
@@ -53,11 +52,11 @@ impl Renewal {
         self.state.lock().expect("no panic holds it")
     }
 
-    /// Keeps the leases renewed for [`IDLE_AFTER`]. Fails if the thread cannot start.
-    pub(crate) fn note_use(self: &Arc<Self>) -> std::io::Result<()> {
+    /// Keeps the leases renewed for [`IDLE_AFTER`], unless a session does. Fails if the thread cannot start.
+    pub(crate) fn note_use(self: &Arc<Self>, has_session: bool) -> std::io::Result<()> {
         let mut state = self.state();
         state.used = Some(driver::now());
-        if !state.is_running && !state.is_stopped {
+        if !has_session && !state.is_running && !state.is_stopped {
             let this = Arc::clone(self);
             thread::spawn("lease-renewal", move || while this.renew_next().is_some() {})?;
             state.is_running = true;

@@ -96,6 +96,10 @@ impl Session {
         state.under_way.first().map_or(state.last_op, |first| first - 1)
     }
 
+    pub(crate) fn has_requests(&self) -> bool {
+        !self.state.lock().expect("no panic holds it").under_way.is_empty()
+    }
+
     /// True when it is in vain to tell the servers that a file was closed.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.state.lock().expect("no panic holds it").cut_off
