@@ -8,6 +8,7 @@ mod port;
 mod process;
 mod removal;
 mod splice;
+mod tls_threads;
 mod transport;
 mod web;
 

@@ -1,7 +1,7 @@
 //! The brick port: mounts, other bricks and management questions come in here. This thread reads each greeting; the rest of a
 //! connection to a brick is served on that brick's thread.
 
-use super::transport;
+use super::{tls_threads, transport};
 use brickraft_management::node::access::Caller;
 use brickraft_management::node::admin::Admin;
 use brickraft_management::speaker::socket_name;
@@ -80,13 +80,18 @@ async fn connection(stream: Stream, place: Place, mut caller: Caller, admin: &Ad
     };
     let stream = meet(stream, Some(&admin.keys().pool().acceptor)).await?;
     caller.shown = stream.peer_certificate().and_then(Shown::read);
+    let has_tls = matches!(stream, Stream::Tls(_));
     let greeted = Greeted::read(stream).await?;
     if greeted.preface == Preface::Management {
         // Boxed, because this future is large and most connections are those of mounts.
         return Box::pin(management(greeted.split(), &caller, seen_by, admin)).await;
     }
     let (preface, hello) = (greeted.preface, greeted.hello.head.clone());
-    admin.accept(preface, &hello, &caller, Box::new(move || Ok(transport::connection(greeted.adopt()?, place)))).await
+    let adopt = move || match preface {
+        Preface::Direct if has_tls => tls_threads::connection(greeted, place),
+        _ => Ok(transport::connection(greeted.adopt()?, place)),
+    };
+    admin.accept(preface, &hello, &caller, Box::new(adopt)).await
 }
 
 async fn management(mut peer: Accepted, caller: &Caller, seen_by: SocketAddr, admin: &Admin) -> io::Result<()> {

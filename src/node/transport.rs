@@ -23,11 +23,15 @@ static COLD_READS: ColdReads = ColdReads::new();
 
 /// `place` counts the connection against the limit of open files for as long as it lives.
 pub(super) fn connection(accepted: Accepted, place: Place) -> Connection {
-    let (incoming, outgoing) = (Reader { frames: accepted.frames, _place: place }, Writer { socket: accepted.write });
+    let (incoming, outgoing) = split(accepted, place);
     Connection { incoming: Box::new(incoming), outgoing: Box::new(outgoing) }
 }
 
-struct Reader {
+pub(super) fn split(accepted: Accepted, place: Place) -> (Reader, Writer) {
+    (Reader { frames: accepted.frames, _place: place }, Writer { socket: accepted.write })
+}
+
+pub(super) struct Reader {
     frames: FrameReader<ReadHalf>,
     _place: Place,
 }
@@ -38,7 +42,7 @@ impl Incoming for Reader {
     }
 }
 
-struct Writer {
+pub(super) struct Writer {
     socket: WriteHalf,
 }
 

@@ -108,6 +108,19 @@ impl FileRing {
         }
     }
 
+    /// Holds small operations back until [`Self::unplug`], which submits them with one system call. The caller must not wait meanwhile.
+    pub fn plug(&mut self) {
+        if let Inner::Uring(driver) = &mut self.inner {
+            driver.plug();
+        }
+    }
+
+    /// Returns whether anything was held back. Reads of cached data have ended by then.
+    pub fn unplug(&mut self) -> bool {
+        let Inner::Uring(driver) = &mut self.inner else { return false };
+        driver.unplug().inspect_err(|e| tracing::error!(error = %e, "io_uring_enter failed")).unwrap_or(false)
+    }
+
     /// Starts writing a range's dirty pages to the disk, and ends as [`FileDone::Write`] of no bytes. It is only a hint. False: it was
     /// not taken, because it would block.
     pub fn start_writeback(&mut self, token: u64, file: Arc<File>, offset: u64, len: u32) -> bool {
@@ -271,6 +284,21 @@ mod tests {
     #[test]
     fn ring_reads_back_what_it_wrote() {
         exercise(FileRing::new(8).unwrap());
+    }
+
+    #[test]
+    fn a_plug_holds_back_small_operations_only() {
+        let (mut ring, file) = (FileRing::new(8).unwrap(), Arc::new(tempfile::tempfile().unwrap()));
+        let write = |len: usize| FileOp::Write { file: file.clone(), offset: 0, data: vec![1; len].into() };
+        let mut done = Vec::new();
+        ring.plug();
+        ring.submit(1, write(10));
+        ring.reap(&mut done);
+        assert!(matches!(ring.inner, Inner::Threads(_)) || (done.is_empty() && file.metadata().unwrap().len() == 0 && ring.unplug()));
+        ring.plug();
+        ring.submit(2, write(1 << 20));
+        assert!(!ring.unplug());
+        assert_eq!(done.len() + drain(&mut ring).len(), 2);
     }
 
     #[test]

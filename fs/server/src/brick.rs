@@ -15,6 +15,7 @@ use brickraft_brick::replica::{
 use brickraft_driver::task::{self, Guard};
 use brickraft_engine::member::Clock;
 use brickraft_engine::types::Time;
+use brickraft_vocabulary::checksum::{check_payload, payload_crc, take_trailer};
 use brickraft_vocabulary::fop::{Fop, Gfid, TimeSpec};
 use brickraft_vocabulary::wire::{DirectRead, ServerMessage};
 use bytes::Bytes;
@@ -22,6 +23,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Range;
+use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -284,6 +286,27 @@ impl BrickServer {
         true
     }
 
+    /// Runs a connection's `work`. The small disk operations of all messages that it takes at once are submitted together.
+    pub(crate) async fn batching<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
+        poll_fn(|cx| {
+            self.core(|core| core.files().plug());
+            let polled = work.as_mut().poll(cx);
+            if self.core(|core| core.files().unplug()) == Some(true) {
+                self.deliver(ReplicaEvent::StoreReady);
+            }
+            polled
+        })
+        .await
+    }
+
+    /// Verifies and removes the checksum of a message's payload. An error ends the connection, so the sender repeats the message.
+    pub(crate) fn verify(&self, mut message: Message) -> std::io::Result<Message> {
+        let Message { head, payload, .. } = &mut message;
+        let Some(expected) = take_trailer(head, payload) else { return Ok(message) };
+        let found = self.core(|core| Some(core.payloads()?.compute(payload))).flatten().unwrap_or_else(|| payload_crc(payload));
+        check_payload(expected, found).inspect_err(|error| tracing::warn!(%error, "closing a connection")).map(|()| message)
+    }
+
     /// When the timer task has to wake up next; `None` if the brick is closed.
     fn arm_timer(&self) -> Option<Instant> {
         self.open.borrow_mut().as_mut().map(|open| {
@@ -301,7 +324,8 @@ impl BrickServer {
                 None => {}
             },
             ReplicaOutput::ToPeer { to, msg, payload } => {
-                open.host.send_to_peer(to, Message::encode(0, &msg, payload).with_checksum(open.core.format_level()))
+                let known = open.core.payloads().and_then(|payloads| payloads.crc(&payload));
+                open.host.send_to_peer(to, Message::encode(0, &msg, payload).with_checksum(open.core.format_level(), known));
             }
             ReplicaOutput::Propose(proposal) => {
                 if proposal.new.primary != self.id {

@@ -46,7 +46,7 @@ impl BrickServer {
         });
         let serve = async {
             let receive = pin!(requests.try_for_each_concurrent(None, |request| reads.start(request)));
-            match select(receive, pin!(reads.send_copied(&outbox))).await {
+            match select(pin!(self.batching(receive)), pin!(reads.send_copied(&outbox))).await {
                 Either::Left((ended, _)) => ended,
                 Either::Right((Err(e), _)) => Err(e),
             }

@@ -38,7 +38,15 @@ impl Files for DirStore {
     }
 
     fn shared_file(&mut self, gfid: Gfid) -> Option<Arc<File>> {
-        self.file(gfid).ok()
+        self.file_without_atime(gfid).ok()
+    }
+
+    fn plug(&mut self) {
+        Self::plug(self);
+    }
+
+    fn unplug(&mut self) -> bool {
+        Self::unplug(self)
     }
 
     fn file_to_scrub(&mut self, gfid: Gfid) -> Option<Result<File, Errno>> {
@@ -48,14 +56,14 @@ impl Files for DirStore {
     /// Access times are left to the brick's file system. A brick keeps one descriptor for each object, so `O_NOATIME` is set or cleared
     /// on it before each read. When mounts with different options read an object at the same moment, the later request decides for both.
     fn prepare_atime(&mut self, fop: &Fop, no_atime: NoAtime) {
-        let (open, keeps) = match *fop {
-            Fop::Read { gfid, .. } => (self.file(gfid), no_atime.files),
-            Fop::ReadDir { gfid, .. } => (self.directory(gfid), no_atime.dirs),
-            _ => return,
-        };
-        // The read itself reports what is wrong with the object.
-        if let Ok(file) = open {
-            let _ = fcntl_setfl(&*file, if keeps { OFlags::NOATIME } else { OFlags::empty() });
+        match *fop {
+            Fop::Read { gfid, .. } => self.set_no_atime(gfid, no_atime.files),
+            // The listing itself reports what is wrong with the directory.
+            Fop::ReadDir { gfid, .. } => {
+                let flags = if no_atime.dirs { OFlags::NOATIME } else { OFlags::empty() };
+                let _ = self.directory(gfid).map(|dir| fcntl_setfl(&*dir, flags));
+            }
+            _ => {}
         }
     }
 }

@@ -4,16 +4,21 @@ use crate::brick::BrickServer;
 use crate::transport::Connection;
 use brickraft_brick::replica::{BrickId, ConfigProposal, ReplicaEvent};
 use std::io;
+use std::pin::pin;
 
 impl BrickServer {
     /// Serves the connection of the brick `from` until its end. `authorize` is asked before each message, since the records may change.
     ///
     /// # Errors
     /// The connection's own, that of `authorize`, or `NotFound` if this brick is closed.
-    pub async fn serve_peer(&self, from: BrickId, mut connection: Connection, authorize: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+    pub async fn serve_peer(&self, from: BrickId, connection: Connection, authorize: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+        self.batching(pin!(self.receive_from_peer(from, connection, authorize))).await
+    }
+
+    async fn receive_from_peer(&self, from: BrickId, mut connection: Connection, authorize: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
         while let Some(message) = connection.incoming.next().await? {
             authorize()?;
-            let message = message.verified()?;
+            let message = self.verify(message)?;
             if !self.deliver(ReplicaEvent::Peer { from, msg: message.decode("peer message")?, payload: message.payload }) {
                 return Err(io::Error::new(io::ErrorKind::NotFound, "the brick is not running on this server"));
             }

@@ -2,7 +2,8 @@
 
 use brickraft_brick::heal::scrub::{Job, Next, Pace};
 use brickraft_brick::replica::{
-    Conflict, Disk, GroupConfig, GroupInfo, HoldRecords, ProjectControl, ReplicaCore, ReplicaEvent, ReplicaOutput, SnapshotView,
+    Conflict, Disk, GroupConfig, GroupInfo, HoldRecords, PayloadSums, ProjectControl, ReplicaCore, ReplicaEvent, ReplicaOutput,
+    SnapshotView,
 };
 use brickraft_brick::store::SimStore;
 use brickraft_engine::types::Time;
@@ -29,6 +30,16 @@ pub trait Files {
 
     /// Decides whether `fop`, which is executed next, updates the access time.
     fn prepare_atime(&mut self, _fop: &Fop, _no_atime: NoAtime) {}
+
+    /// Holds small data operations back until [`Files::unplug`].
+    #[doc(hidden)]
+    fn plug(&mut self) {}
+
+    /// Submits them together, and returns whether there were any.
+    #[doc(hidden)]
+    fn unplug(&mut self) -> bool {
+        false
+    }
 
     /// Applies the volume option `storage.xfs-batch-fsync`.
     fn set_xfs_batch_fsync(&mut self, _is_on: bool) {}
@@ -122,6 +133,10 @@ pub trait Core: ProjectControl {
     }
     #[doc(hidden)]
     fn choose_source(&mut self, _source: BrickId, _path: Option<&str>) -> Option<usize> {
+        None
+    }
+    #[doc(hidden)]
+    fn payloads(&mut self) -> Option<&mut PayloadSums> {
         None
     }
     /// The disk's files.
@@ -248,6 +263,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn snapshots(&mut self) -> Option<SnapshotView<'_>> {
         Self::snapshots(self)
+    }
+    fn payloads(&mut self) -> Option<&mut PayloadSums> {
+        Some(Self::payloads(self))
     }
     fn files(&mut self) -> &mut dyn Files {
         self.store()

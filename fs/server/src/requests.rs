@@ -66,10 +66,11 @@ impl BrickServer {
         let mut reader =
             Reader { server: self, session, admission, conn: route.conn, window, permits, responses, executor: None, pipeline: None };
         let serve = async {
+            let read = pin!(reader.run(&mut *incoming));
             tokio::select! {
                 biased;
                 never = responses.suppress_wakeups() => match never {},
-                ended = reader.run(&mut *incoming) => ended,
+                ended = self.batching(read) => ended,
                 ended = write_responses(self, outgoing, responses, window, permits) => ended,
             }
         };
@@ -148,7 +149,7 @@ async fn write_responses(
     loop {
         let batch = outbox.take().await;
         let level = server.core(|core| core.format_level()).unwrap_or(FormatLevel::V3);
-        let batch: Vec<_> = batch.into_iter().map(|response| response.with_checksum(level)).collect();
+        let batch: Vec<_> = batch.into_iter().map(|response| response.with_checksum(level, None)).collect();
         outgoing.send(&batch).await?;
         for response in batch {
             window.responded(response.id, response.wire_bytes());
@@ -175,7 +176,7 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     async fn run(&mut self, incoming: &mut dyn Incoming) -> io::Result<()> {
         while let Some(message) = self.window.next(incoming).await? {
-            if Box::pin(self.dispatch(message.verified()?)).await?.is_break() {
+            if Box::pin(self.dispatch(self.server.verify(message)?)).await?.is_break() {
                 break;
             }
         }

@@ -1,7 +1,7 @@
 //! What the brick server needs of a network: ordered streams of messages.
 
 use brickraft_driver::LocalFuture;
-use brickraft_vocabulary::checksum::{verify_trailer, with_trailer};
+use brickraft_vocabulary::checksum::{append_trailer, payload_crc};
 use brickraft_vocabulary::level::FormatLevel;
 use bytes::Bytes;
 use serde::Serialize;
@@ -41,18 +41,12 @@ impl Message {
         postcard::from_bytes(&self.head).map_err(|e| invalid(what, e))
     }
 
-    /// Adds the payload's checksum to the head, if the volume's level allows that.
-    pub(crate) fn with_checksum(mut self, level: FormatLevel) -> Self {
+    /// Adds the payload's checksum to the head, if the volume's level allows that. It may be `known` already.
+    pub(crate) fn with_checksum(mut self, level: FormatLevel, known: Option<u32>) -> Self {
         if level >= FormatLevel::V4 && !self.payload.is_empty() {
-            self.head = with_trailer(&self.head, &self.payload);
+            self.head = append_trailer(&self.head, known.unwrap_or_else(|| payload_crc(&self.payload)));
         }
         self
-    }
-
-    /// Verifies and removes that checksum. An error ends the connection, so the sender repeats the message.
-    pub(crate) fn verified(mut self) -> io::Result<Self> {
-        verify_trailer(&mut self.head, &self.payload).inspect_err(|error| tracing::warn!(%error, "closing a connection"))?;
-        Ok(self)
     }
 
     pub(crate) fn wire_bytes(&self) -> usize {

@@ -52,7 +52,21 @@ pub fn decode(bytes: &[u8]) -> Vec<u32> {
 /// A message's head, followed by the checksum of its payload, which must not be empty. Only for volumes of format level 4.
 #[must_use]
 pub fn with_trailer(head: &[u8], payload: &[u8]) -> Bytes {
-    [head, &crc32fast::hash(payload).to_le_bytes(), &TRAILER_MAGIC].concat().into()
+    append_trailer(head, payload_crc(payload))
+}
+
+/// The checksum in a trailer.
+#[doc(hidden)]
+#[must_use]
+pub fn payload_crc(payload: &[u8]) -> u32 {
+    crc32fast::hash(payload)
+}
+
+/// [`with_trailer`] for a known checksum.
+#[doc(hidden)]
+#[must_use]
+pub fn append_trailer(head: &[u8], crc: u32) -> Bytes {
+    [head, &crc.to_le_bytes(), &TRAILER_MAGIC].concat().into()
 }
 
 /// Verifies the payload if the head has a trailer, and removes that.
@@ -60,10 +74,21 @@ pub fn with_trailer(head: &[u8], payload: &[u8]) -> Bytes {
 /// # Errors
 /// `InvalidData`: the payload has changed since it was sent.
 pub fn verify_trailer(head: &mut Bytes, payload: &[u8]) -> io::Result<()> {
-    let trailer = head.strip_suffix(&TRAILER_MAGIC).filter(|_| !payload.is_empty()).and_then(<[u8]>::split_last_chunk);
-    let Some((rest, expected)) = trailer else { return Ok(()) };
-    let (expected, found) = (u32::from_le_bytes(*expected), crc32fast::hash(payload));
+    take_trailer(head, payload).map_or(Ok(()), |expected| check_payload(expected, payload_crc(payload)))
+}
+
+/// Removes the head's trailer if it has one, and returns its checksum.
+#[doc(hidden)]
+pub fn take_trailer(head: &mut Bytes, payload: &[u8]) -> Option<u32> {
+    let (rest, crc) = head.strip_suffix(&TRAILER_MAGIC).filter(|_| !payload.is_empty())?.split_last_chunk()?;
+    let crc = u32::from_le_bytes(*crc);
     head.truncate(rest.len());
+    Some(crc)
+}
+
+/// Compares a trailer's checksum with that of the payload.
+#[doc(hidden)]
+pub fn check_payload(expected: u32, found: u32) -> io::Result<()> {
     if expected == found {
         return Ok(());
     }

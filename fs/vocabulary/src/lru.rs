@@ -22,10 +22,15 @@ impl<K: Hash + Eq + Copy, V: Clone> Lru<K, V> {
 
     /// The entry, which counts as used.
     pub fn get(&mut self, key: K) -> Option<V> {
+        self.get_mut(key).cloned()
+    }
+
+    /// The same in place.
+    pub fn get_mut(&mut self, key: K) -> Option<&mut V> {
         let (value, used) = self.entries.get_mut(&key)?;
         self.clock += 1;
         *used = self.clock;
-        Some(value.clone())
+        Some(value)
     }
 
     /// Inserts or replaces an entry. A full cache evicts the least recently used one.

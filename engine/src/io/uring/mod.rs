@@ -28,6 +28,8 @@ use tokio::io::unix::AsyncFd;
 
 /// Linux caps one read or write just below 2 GiB; one submission stays well below that.
 const TRANSFER_BYTES_MAX: usize = 1 << 30;
+/// A larger transfer is not held back by a plug: the disk should work on it while the next one is received.
+const PLUGGED_BYTES_MAX: usize = 64 << 10;
 /// After the kernel had no memory for a submission and nothing is in flight whose end would tell when to try again.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
 
@@ -97,6 +99,16 @@ pub enum Work {
     },
 }
 
+impl Work {
+    fn is_large(&self) -> bool {
+        match self {
+            Self::Read { buf, .. } => buf.len() > PLUGGED_BYTES_MAX,
+            Self::Write { buf, .. } => buf.as_slice().len() > PLUGGED_BYTES_MAX,
+            Self::Fsync { .. } | Self::Writeback { .. } => false,
+        }
+    }
+}
+
 /// The end of one operation: its token, the bytes moved, and the work with its buffer.
 pub type Finished = (u64, io::Result<usize>, Work);
 
@@ -115,6 +127,7 @@ pub struct Driver {
     backlog: VecDeque<(u64, Work)>,
     in_flight: usize,
     finished: Vec<Finished>,
+    is_plugged: bool,
 }
 
 impl Driver {
@@ -136,6 +149,7 @@ impl Driver {
             backlog: VecDeque::new(),
             in_flight: 0,
             finished: Vec::new(),
+            is_plugged: false,
         })
     }
 
@@ -150,9 +164,22 @@ impl Driver {
     /// # Errors
     /// When the ring itself is broken; the state of the work is then unknown.
     pub fn submit(&mut self, token: u64, work: Work) -> io::Result<()> {
+        let is_held = self.is_plugged && !work.is_large();
         self.backlog.push_back((token, work));
         self.start_backlog();
-        self.enter()
+        if is_held { Ok(()) } else { self.enter() }
+    }
+
+    /// See [`super::ring::FileRing::plug`].
+    pub(super) const fn plug(&mut self) {
+        self.is_plugged = true;
+    }
+
+    /// Submits what was held back, and returns whether there was anything.
+    pub(super) fn unplug(&mut self) -> io::Result<bool> {
+        self.is_plugged = false;
+        let has_entries = !self.ring.submission().is_empty();
+        self.enter().map(|()| has_entries)
     }
 
     /// Appends what has finished to `out`. Never blocks.
@@ -171,7 +198,9 @@ impl Driver {
         }
         self.collect();
         self.start_backlog();
-        self.enter()?;
+        if !self.is_plugged {
+            self.enter()?;
+        }
         out.append(&mut self.finished);
         Ok(())
     }

@@ -100,11 +100,12 @@ impl FileSums<'_, dyn SumStore + '_> {
         part.filter(|_| !ChecksumMutation::SkipOpenRegion.is_on()).map(|part| self.save().map(|()| part)).transpose()
     }
 
-    pub fn update(&mut self, edit: Edit<'_>) -> Res<Update> {
+    /// `known` has the checksums of the first blocks of a write.
+    pub fn update(&mut self, edit: Edit<'_>, known: &[u32]) -> Res<Update> {
         let Range { start, end } = self.changed_bytes(edit);
         let mut update = Update { blocks: blocks_of(start, end - start), ..Update::default() };
         if let Edit::Write { offset, data } = edit {
-            self.overwrite(offset, data, &mut update)?;
+            self.overwrite(offset, data, known, &mut update)?;
         } else if start < end {
             // A punch that ends inside the last block leaves it allocated, so it still needs a checksum.
             let keeps_last = end == self.size
@@ -112,7 +113,7 @@ impl FileSums<'_, dyn SumStore + '_> {
             let whole = start.div_ceil(BLOCK_BYTES)..if end >= self.size && !keeps_last { END_BLOCK } else { end / BLOCK_BYTES };
             let head_end = end.min(whole.start * BLOCK_BYTES);
             for part in [start..head_end, whole.end.saturating_mul(BLOCK_BYTES).max(head_end)..end].into_iter().filter(|p| !p.is_empty()) {
-                self.overwrite(part.start, &ZEROS[..(part.end - part.start) as usize], &mut update)?;
+                self.overwrite(part.start, &ZEROS[..(part.end - part.start) as usize], &[], &mut update)?;
             }
             if matches!(edit, Edit::Zero { .. }) && end - start <= RESTORED_BYTES_MAX {
                 update.replaced.push((whole.start, self.sums(whole.start..whole.end.min(update.blocks.end))?));
@@ -128,13 +129,13 @@ impl FileSums<'_, dyn SumStore + '_> {
         self.save().map(|()| update)
     }
 
-    fn overwrite(&mut self, mut offset: u64, data: &[u8], update: &mut Update) -> Res<()> {
+    fn overwrite(&mut self, mut offset: u64, data: &[u8], known: &[u32], update: &mut Update) -> Res<()> {
         let blocks = blocks_of(offset, data.len() as u64);
         let mut old = self.sums(blocks.start..blocks.end.min(self.block_count()))?;
         old.resize((blocks.end - blocks.start) as usize, NO_SUM);
         let mut new = Vec::with_capacity(old.len());
         for (piece, old) in pieces(offset, data).zip(&old) {
-            let (sum, matches) = self.sum_after(offset, piece, *old)?;
+            let (sum, matches) = known.get(new.len()).map_or_else(|| self.sum_after(offset, piece, *old), |sum| Ok((*sum, true)))?;
             update.mismatches.extend((!matches).then_some(offset / BLOCK_BYTES));
             new.push(sum);
             offset += piece.len() as u64;

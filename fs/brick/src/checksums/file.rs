@@ -24,8 +24,8 @@ pub(super) struct FileSums<'a, S: ?Sized> {
     pub header: Header,
     /// The header as it is stored; a damaged one as it was understood.
     stored: Option<Header>,
-    /// Blocks that a write in flight is changing.
-    pub in_flight: Range<u64>,
+    /// Blocks that writes in flight are changing.
+    pub in_flight: Vec<Range<u64>>,
 }
 
 impl<'a, S: SumSource + ?Sized> FileSums<'a, S> {
@@ -39,7 +39,11 @@ impl<'a, S: SumSource + ?Sized> FileSums<'a, S> {
         if generations.is_in_doubt(header.mark) && header != Header::NEW {
             header.size = header.size.map(|_| size);
         }
-        Ok(Self { store, generations, gfid, size, header, stored, in_flight: 0..0 })
+        Ok(Self { store, generations, gfid, size, header, stored, in_flight: Vec::new() })
+    }
+
+    pub fn is_in_flight(&self, block: u64) -> bool {
+        self.in_flight.iter().any(|blocks| blocks.contains(&block))
     }
 
     /// The size that the file should have, if it has another.
@@ -90,8 +94,7 @@ impl<'a, S: SumSource + ?Sized> FileSums<'a, S> {
             }
             let page = start..end.min(start + BLOCK_BYTES / SUM_BYTES);
             let sums = page.clone().zip(self.sums(page.clone())?);
-            if let Some((block, _)) = { sums }.find(|(block, sum)| ![NO_SUM, SUM_OF_ZEROS].contains(sum) && !self.in_flight.contains(block))
-            {
+            if let Some((block, _)) = { sums }.find(|(block, sum)| ![NO_SUM, SUM_OF_ZEROS].contains(sum) && !self.is_in_flight(*block)) {
                 return Ok(Some(block));
             }
             start = page.end;

@@ -30,6 +30,9 @@ impl HealExecutor<'_> {
         if let Some(seals) = self.store.seals().filter(|_| !call.is_query()) {
             *seals.stamp() = if matches!(request, Request::Blocks(..)) { Stamp::Keep } else { Stamp::Unknown };
         }
+        if !call.is_query() {
+            self.checksums.reads.clear();
+        }
         match request {
             _ if !self.checksums.is_on => plain(self.store),
             Request::Basic(call) => self.execute_basic(call),
@@ -162,8 +165,7 @@ impl HealExecutor<'_> {
         for run in patches.chunk_by(|a, b| a.block.checked_add(1) == Some(b.block)) {
             let blocks = run[0].block..file.block_count().min(run[run.len() - 1].block.saturating_add(1));
             let mut sums = file.sums(blocks.clone())?;
-            for (patch, sum) in run.iter().zip(&mut sums).filter(|(p, sum)| p.checked.stored == **sum && !file.in_flight.contains(&p.block))
-            {
+            for (patch, sum) in run.iter().zip(&mut sums).filter(|(p, sum)| p.checked.stored == **sum && !file.is_in_flight(p.block)) {
                 *sum = patch.sum;
                 let len = file.size.saturating_sub(patch.block * BLOCK_BYTES).min(BLOCK_BYTES) as usize;
                 writes.extend(patch.data.as_ref().map(|data| (patch, data.slice(..len.min(data.len())))));

@@ -16,6 +16,8 @@ mod file;
 mod generations;
 mod heal;
 pub mod layout;
+mod payloads;
+mod read_cache;
 mod recent;
 mod suspects;
 #[cfg(test)]
@@ -25,12 +27,14 @@ mod verify;
 pub use file::INVALID_SUM;
 pub use generations::had_open_regions;
 pub use heal::HealExecutor;
+pub use payloads::PayloadSums;
 pub use suspects::{FileBlocks, Suspects};
 pub use verify::{Block, BlockState, sums_of};
 
 use crate::replica::Disk;
 use crate::store::seals::Stamp;
 use crate::store::{DataDone, DataOp, OpCtx, SumPart, SumSource, SumStore};
+use crate::touches::named_objects;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::checksum::BLOCK_BYTES;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, Reply, SEEK_DATA, SEEK_HOLE};
@@ -39,6 +43,7 @@ use file::FileSums;
 use generations::Generations;
 use layout::blocks_of;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 type Res<T> = Result<T, Errno>;
 
@@ -74,14 +79,16 @@ pub struct Checksums {
     refused: Vec<(u64, DataDone)>,
     pub suspects: Suspects,
     pub recent: recent::RecentRegions,
+    pub payloads: PayloadSums,
+    pub reads: read_cache::ReadCache,
 }
 
 impl Checksums {
     /// A brick that has checksums keeps them up to date, even before it hears of its volume's level.
     pub fn load(store: &mut dyn Disk) -> Self {
         let record = store.sums().map(|sums| sums.generations()).unwrap_or_default();
-        let (writes, refused, suspects, recent) = Default::default();
-        Self { is_on: !record.is_empty(), generations: Generations::load(&record), writes, refused, suspects, recent }
+        let (writes, refused, suspects, recent, payloads, reads) = Default::default();
+        Self { is_on: !record.is_empty(), generations: Generations::load(&record), writes, refused, suspects, recent, payloads, reads }
     }
 
     pub fn enable(&mut self, store: &mut dyn Disk) {
@@ -94,13 +101,44 @@ impl Checksums {
 
     fn file<'a>(&'a mut self, store: &'a mut dyn Disk, gfid: Gfid) -> Res<(FileSums<'a, dyn SumStore + 'a>, &'a mut Suspects)> {
         let mut file = FileSums::load(store.sums().filter(|_| self.is_on).ok_or(Errno::EOPNOTSUPP)?, &self.generations, gfid)?;
-        // The order admits one write to a file at a time.
-        let in_flight = self.writes.values().find_map(|write| match &write.op {
-            DataOp::Write { gfid: other, offset, data, .. } if *other == gfid => Some(blocks_of(*offset, data.len() as u64)),
-            _ => None,
-        });
-        file.in_flight = in_flight.unwrap_or_default();
+        file.in_flight = self.in_flight(gfid).collect();
         Ok((file, &mut self.suspects))
+    }
+
+    /// The blocks of a file's writes in flight.
+    fn in_flight(&self, gfid: Gfid) -> impl Iterator<Item = Range<u64>> {
+        self.writes.values().filter_map(move |write| match &write.op {
+            DataOp::Write { gfid: other, offset, data, .. } if *other == gfid && !data.is_empty() => {
+                Some(blocks_of(*offset, data.len() as u64))
+            }
+            _ => None,
+        })
+    }
+
+    /// The file's size, if the write with this token has gone to the store and changes nothing but its own blocks and their checksums.
+    /// Only then may another write begin meanwhile. It must not rely on a mark that is not durable yet, or on a size that may not be reached.
+    pub fn overwritten_size(&self, token: u64) -> Option<u64> {
+        let Write { op: DataOp::Write { offset, data, .. }, prepared: Prepared::Ready(_, size), .. } = self.writes.get(&token)? else {
+            return None;
+        };
+        (*size > layout::INLINE_BLOCKS_MAX * BLOCK_BYTES && offset + data.len() as u64 <= *size).then_some(*size)
+    }
+
+    /// A direct read has found a file with these attributes.
+    pub fn begin_direct_read(&mut self, attr: &Attr) {
+        if self.is_on && self.in_flight(attr.gfid).next().is_none() {
+            self.reads.validate(attr);
+        }
+    }
+
+    /// As [`Self::sums_for_read`], for a direct read of a file whose seal is right. It fills [`Self::reads`].
+    pub fn sums_for_direct_read(&mut self, store: &mut dyn Disk, gfid: Gfid, offset: u64, len: u64) -> Res<Option<Vec<u32>>> {
+        let in_flight = self.in_flight(gfid).collect();
+        let Some(store) = store.sums().filter(|_| self.is_on) else { return Ok(None) };
+        let mut file = FileSums::load(store, &self.generations, gfid)?;
+        file.in_flight = in_flight;
+        let filled = file.wrong_size().is_none().then(|| self.reads.fill(gfid, offset, len, |blocks| file.sums(blocks).ok())).flatten();
+        filled.and_then(|()| self.reads.sums(gfid, offset, len)).map_or_else(|| file.sums_for_read(offset, len), Ok).map(Some)
     }
 
     /// The checksums that the pieces of a read must have; `None` if this brick keeps none. `EIO`: it reaches the end of a file of the wrong size.
@@ -215,6 +253,7 @@ impl Checksums {
     /// As [`crate::store::BrickStore::apply_labelled`].
     pub fn apply(&mut self, store: &mut dyn Disk, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
         let apply = |store: &mut dyn Disk| store.apply_labelled(fop, ctx, label);
+        named_objects(fop).for_each(|gfid| self.reads.invalidate(gfid));
         match (fop, Edit::of(fop)) {
             (_, Some((gfid, edit))) => self.change(store, gfid, edit, false, apply),
             (Fop::SetXattr { gfid, .. }, _) => self.set_xattr(store, *gfid, apply),
@@ -258,6 +297,7 @@ impl Checksums {
     }
 
     fn prepare(&mut self, store: &mut dyn Disk, gfid: Gfid, edit: Edit<'_>, is_repair: bool) -> Res<Prepared> {
+        self.reads.invalidate(gfid);
         if !self.is_on || matches!(edit, Edit::Write { data: [], .. }) || i64::try_from(edit.effect(0).1).is_err() {
             return Ok(Prepared::Untracked);
         }
@@ -281,6 +321,7 @@ impl Checksums {
 
     fn update(&mut self, store: &mut dyn Disk, gfid: Gfid, edit: Edit<'_>, is_repair: bool) -> Res<Prepared> {
         self.begin_change(store)?;
+        let known = if let Edit::Write { offset, data } = edit { self.payloads.block_sums(offset, data) } else { Vec::new() };
         let (mut file, suspects) = self.file(store, gfid)?;
         if note_wrong_size(&file, suspects) && !is_repair && file.size_forbids(|size, recorded| edit.accepts_wrong_size(size, recorded)) {
             return Err(Errno::EIO);
@@ -288,7 +329,7 @@ impl Checksums {
         if let Some(part) = file.open_for(edit)? {
             return Ok(Prepared::NeedsSync(part));
         }
-        let update = file.update(edit)?;
+        let update = file.update(edit, &known)?;
         suspects.changed(gfid, &update.blocks);
         update.mismatches.iter().for_each(|&block| suspects.add(gfid, block..block + 1));
         let records_size = file.header.size.is_some();
@@ -363,7 +404,7 @@ fn note_wrong_size(file: &FileSums<'_, dyn SumStore + '_>, suspects: &mut Suspec
 
 /// Notes those of these blocks whose checksums are wrong or missing, and their regions if they are in doubt.
 fn note_suspects(file: &mut FileSums<'_, dyn SumStore + '_>, suspects: &mut Suspects, first: u64, blocks: &[Block]) -> Res<()> {
-    for (number, _) in (first..).zip(blocks).filter(|(number, block)| block.needs_sum() && !file.in_flight.contains(number)) {
+    for (number, _) in (first..).zip(blocks).filter(|(number, block)| block.needs_sum() && !file.is_in_flight(*number)) {
         suspects.add(file.gfid, number..number + 1);
     }
     let end = first + blocks.len() as u64;

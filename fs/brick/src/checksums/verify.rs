@@ -78,7 +78,7 @@ impl<S: SumSource + ?Sized> FileSums<'_, S> {
             for (block, stored) in part.clone().zip(self.sums(part)?) {
                 let actual = actual[blocks.len()];
                 let state = match stored {
-                    _ if self.in_flight.contains(&block) => BlockState::Unverified,
+                    _ if self.is_in_flight(block) => BlockState::Unverified,
                     _ if actual == NO_SUM || (expected_end.is_some_and(|end| block >= end) && actual != SUM_OF_ZEROS) => BlockState::Bad,
                     NO_SUM => BlockState::Unverified,
                     _ if stored == actual => BlockState::Good,

@@ -254,12 +254,20 @@ impl<S: Disk + ?Sized> Context<S> {
 
     /// The token of the prefetch, if one is needed.
     pub fn start_prefetch(&mut self, access: Access<'_>, waiter: impl FnOnce() -> Waiter) -> Option<u64> {
+        if matches!(access, Access::Fop(&Fop::Read { gfid, offset, len }) if self.checksums.reads.covers(gfid, offset, len.into())) {
+            return None;
+        }
         self.tasks.prefetch(&mut self.store, access, waiter)
     }
 
-    /// Holds an operation that was just admitted until the store has what it needs. Returns whether it has to wait.
-    pub fn hold_if_cold(&mut self, ticket: Ticket, fop: &Fop) -> bool {
-        self.start_prefetch(Access::Fop(fop), || Waiter::Task(ticket)).inspect(|_| self.order.hold(ticket)).is_some()
+    /// Holds an operation with `len` bytes of data that was just admitted until the store has what it needs. Returns whether it has to wait.
+    pub fn hold_if_cold(&mut self, ticket: Ticket, fop: &Fop, len: usize) -> bool {
+        let access = match *fop {
+            Fop::Write { gfid, offset } => Access::Write { gfid, offset: Some(offset), len },
+            Fop::Append { gfid } => Access::Write { gfid, offset: None, len },
+            _ => Access::Fop(fop),
+        };
+        self.start_prefetch(access, || Waiter::Task(ticket)).inspect(|_| self.order.hold(ticket)).is_some()
     }
 
     pub fn attr(&mut self, gfid: Gfid) -> Result<Attr, Errno> {
@@ -387,6 +395,16 @@ impl Cx<'_> {
         }
         self.store.set_drop_behind(self.role != Role::Primary);
         self.checksums.submit(&mut self.store, self.tasks.begin(task), op);
+    }
+
+    /// Submits a write that has its turn. While it only overwrites data, later ones to other blocks need not wait for it.
+    pub fn submit_write(&mut self, ticket: Ticket, task: DataTask, op: DataOp) {
+        let token = self.tasks.next_token();
+        let write = if let DataOp::Write { gfid, offset, ref data, time } = op { Some((gfid, offset, data.len(), time)) } else { None };
+        self.submit(task, op);
+        if let Some(((gfid, offset, len, time), size)) = write.zip(self.checksums.overwritten_size(token)) {
+            self.order.begin_overwrite(ticket, gfid, (offset, len), time, size);
+        }
     }
 
     pub fn apply(&mut self, fop: &Fop, time: TimeSpec, label: &[u8]) -> FopResult {

@@ -1,6 +1,6 @@
 //! Routes events to the present role, and changes the role with the epoch.
 
-use super::guards::{Event, projects::accounts::Accounts, stripes::check_in_head};
+use super::guards::{Event, projects::accounts::Accounts};
 use super::message::Message;
 use super::protocol::limits::MemberLimits;
 use super::protocol::membership::{Proposer, enter_epoch, epoch_of, wanted_by_restarted, wanted_by_secondary};
@@ -9,22 +9,19 @@ use super::protocol::tasks::{DataTask, Waiter};
 use super::protocol::{flight::Op, periodic_sync::PeriodicSync, primary::Primary};
 use super::recovery::{checkpoint::LocalCheckpoints, heal_server::HealServer, lineage::Lineage, orphans, outsider::Outsider};
 use super::verify::{
-    access::direct_reply,
     blocks::{report_suspects, send_recent_regions},
+    direct_reads::{direct_reply, has_version},
     integrity::Integrity,
     regions::RegionCloser,
     scrub_outcome::ScrubOutcome,
 };
 use super::{AdminRequest, BrickId, Cx, GroupConfig, GroupInfo, Identity, PeerMsg, ReplicaError, ReplicaEvent, ReplicaOutput, Role};
-use crate::checksums::{
-    calls::{BlockCall, Fix},
-    layout::blocks_of,
-};
+use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::{HealCall, HealResult, request::Request};
 use crate::store::{Access, DataDone, DataOp};
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::wire::DirectRead;
 use bytes::Bytes;
 use rand::RngExt;
@@ -421,6 +418,7 @@ impl Dispatcher {
         self.ticked = cx.now;
         if cx.now.since(self.checked) >= cx.timing.intact {
             self.checked = cx.now;
+            cx.checksums.reads.clear();
             if cx.check_intact() && cx.store.history_went_back() {
                 // It is opened again, and then compared like any restored copy.
                 return cx.fatal("an earlier copy was written over the brick while it was running".to_owned());
@@ -493,23 +491,10 @@ impl Dispatcher {
 
     /// Any in-sync brick serves direct reads, outside the order: the client knows that the file has not changed since the primary answered.
     pub fn may_read(&mut self, cx: &mut Cx, read: &DirectRead) -> bool {
-        let DirectRead { epoch, gfid, size, mtime, .. } = *read;
         self.as_primary(|p| p.guards.migration.note_use(cx.now));
         let is_sound = !cx.wiped && !cx.dead && self.primary().is_none_or(Primary::is_sound);
-        let in_sync = cx.role != Role::Outsider && cx.group.epoch == epoch;
-        is_sound
-            && in_sync
-            && read.len as usize <= PAYLOAD_BYTES_MAX
-            && check_in_head(cx, gfid, read.offset, read.len.into()).is_ok()
-            && match cx.store.query(&Fop::GetAttr { gfid }) {
-                Ok(Reply::Attr(attr)) if mtime == DirectRead::ANY_MTIME => cx.role == Role::Primary && attr.size >= size,
-                Ok(Reply::Attr(attr)) if mtime == DirectRead::MISMATCH && cx.checksums.is_on() => {
-                    cx.checksums.suspects.add(gfid, blocks_of(read.offset.min(attr.size), read.len.into()));
-                    false
-                }
-                Ok(Reply::Attr(attr)) => (attr.size, attr.mtime) == (size, mtime),
-                _ => false,
-            }
+        let in_sync = cx.role != Role::Outsider && cx.group.epoch == read.epoch;
+        is_sound && in_sync && read.len as usize <= PAYLOAD_BYTES_MAX && has_version(cx, read)
     }
 
     fn start_direct_read(&mut self, cx: &mut Cx, conn: u64, request: u64, read: &DirectRead) {

@@ -104,6 +104,8 @@ mod format_page;
 #[cfg(test)]
 mod sim;
 
+#[doc(hidden)]
+pub use crate::checksums::PayloadSums;
 pub use crate::touches::{is_change, named_objects};
 #[doc(hidden)]
 pub use guards::hold_records::HoldRecords;
@@ -327,6 +329,12 @@ impl<S: Disk> ReplicaCore<S> {
         &mut self.cx.hold_records
     }
 
+    /// For the server, which verifies and forwards payloads.
+    #[doc(hidden)]
+    pub const fn payloads(&mut self) -> &mut PayloadSums {
+        &mut self.cx.checksums.payloads
+    }
+
     /// The brick's role, configuration, heals and damage reports.
     #[must_use]
     pub fn info(&self) -> GroupInfo {
@@ -418,7 +426,7 @@ impl<S: Disk> ReplicaCore<S> {
     /// # Errors
     /// The file is damaged, or its checksums cannot be read.
     pub fn direct_reply(&mut self, read: &DirectRead) -> FopResult {
-        verify::access::direct_reply(&mut self.cx, read)
+        verify::direct_reads::direct_reply(&mut self.cx, read)
     }
 
     /// The scrub has computed these checksums of a file's blocks from `first` on; none at its start. Returns the next block to read.

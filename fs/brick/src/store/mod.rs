@@ -171,6 +171,9 @@ pub enum Access<'a> {
     Fop(&'a Fop),
     /// A call of a heal that changes nothing.
     Heal(&'a HealCall),
+    /// A write of `len` bytes. Without an offset it appends.
+    #[doc(hidden)]
+    Write { gfid: Gfid, offset: Option<u64>, len: usize },
 }
 
 /// How a [`DataOp`] ended.

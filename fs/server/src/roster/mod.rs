@@ -74,7 +74,6 @@ impl RosterState {
     pub(crate) fn open_channel(&self, session: u64, admission: &Admission) -> Rc<NoticeChannel> {
         let channel = Rc::new(NoticeChannel { rights: admission.rights(), must_renew: Cell::new(false), wake: Notify::new() });
         let mut channels = self.channels.borrow_mut();
-        channels.retain(|_, channel| channel.strong_count() > 0);
         channels.insert(session, Rc::downgrade(&channel));
         channel
     }

@@ -124,6 +124,7 @@ impl BrickServer {
     /// Expires silent members, and has those renew whose terms have changed.
     pub(crate) fn review_roster(&self) {
         let (now, state) = (now(), &self.roster);
+        state.channels.borrow_mut().retain(|_, channel| channel.strong_count() > 0);
         let has_absentees = state.get().is_some_and(|roster| roster.has_absentees());
         self.core(|core| core.set_lock_expiry(state.timeout.get().expiry(), has_absentees));
         let Some(mut roster) = state.get() else { return };

@@ -252,7 +252,7 @@ fn stripe_record(cx: &mut Cx, gfid: Gfid) -> Result<Record, Errno> {
     }
 }
 
-fn layout(cx: &mut Cx, gfid: Gfid) -> Result<Layout, Errno> {
+pub fn layout(cx: &mut Cx, gfid: Gfid) -> Result<Layout, Errno> {
     stripe_record(cx, gfid).map(|record| record.layout)
 }
 
@@ -276,7 +276,7 @@ pub fn has_chunks(cx: &mut Cx, gfid: Gfid) -> bool {
 }
 
 /// Refuses a read of bytes that are not in the head.
-pub fn check_in_head(cx: &mut Cx, gfid: Gfid, start: u64, len: u64) -> Result<(), Errno> {
+fn check_in_head(cx: &mut Cx, gfid: Gfid, start: u64, len: u64) -> Result<(), Errno> {
     let end = start.saturating_add(len);
     let is_striped = end > HEAD_BYTES_MIN && layout(cx, gfid)?.overlaps(start, end) && start < cx.attr(gfid)?.size;
     if is_striped { Err(WRONG_LAYOUT) } else { Ok(()) }

@@ -4,6 +4,7 @@ pub mod flight;
 pub mod limits;
 pub mod membership;
 pub mod order;
+mod overwrites;
 pub mod periodic_sync;
 pub mod pipeline;
 pub mod primary;

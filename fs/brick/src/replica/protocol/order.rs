@@ -7,13 +7,19 @@
 //! when that object's queue moves. Waiting is always for something that was admitted earlier or that
 //! runs already, and what runs ends by itself, so there is no deadlock.
 //!
+//! Writes conflict unless they are [overwrites](super::overwrites) of different blocks.
+//!
 //! An operation whose objects are being prefetched is *held*: it keeps its place and does not start. A change that is held, or
 //! waits for a held operation, is a *barrier*: no later change starts before it. Changes without a common object can still depend
 //! on each other (two renames of directories in one subtree), so a prefetch must not reorder them. Queries pass a barrier.
 
+use super::overwrites::{Extent, Overwrites};
 use crate::touches::{Touch, touches};
-use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::fop::{Fop, Gfid, TimeSpec};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Writes to one file that are on the disk together.
+const OVERWRITES_MAX: usize = 16;
 
 /// An operation's place in the order of admission.
 pub type Ticket = u64;
@@ -42,6 +48,7 @@ pub struct Order {
     barriers: BTreeSet<Ticket>,
     /// Changes that wait only for an earlier barrier.
     behind_barrier: BTreeSet<Ticket>,
+    overwrites: Overwrites,
 }
 
 impl Order {
@@ -65,6 +72,29 @@ impl Order {
         self.keys.insert(ticket, own.into_keys().collect());
         self.candidates.insert(ticket);
         ticket
+    }
+
+    /// The operation that was admitted last is a write to `file`.
+    pub fn note_write(&mut self, ticket: Ticket, file: Gfid, extent: Extent, time: Option<TimeSpec>) {
+        if self.queues.get(&file).is_some_and(|queue| queue.len() > 1) {
+            self.overwrites.note_waiting(ticket, extent, time);
+        }
+    }
+
+    /// A running write lies within its file of this `size`, and others may join it.
+    pub fn begin_overwrite(&mut self, ticket: Ticket, file: Gfid, extent: Extent, time: TimeSpec, size: u64) {
+        self.overwrites.note_running(ticket, extent, time, size);
+        self.wake_next_write(file);
+    }
+
+    /// The latest time of a file's running overwrites.
+    pub fn overwritten_at(&self, file: Gfid) -> Option<TimeSpec> {
+        self.queues.get(&file)?.iter().map_while(|(ticket, _)| self.overwrites.time(*ticket)).max()
+    }
+
+    fn wake_next_write(&mut self, file: Gfid) {
+        let mut queue = self.queues.get(&file).into_iter().flatten().map(|(ticket, _)| *ticket);
+        self.candidates.extend(queue.find(|ticket| self.overwrites.time(*ticket).is_none()));
     }
 
     /// Keeps the operation that was admitted last from starting until [`Order::release`].
@@ -122,8 +152,12 @@ impl Order {
     fn is_free(&self, ticket: Ticket) -> bool {
         let Some(keys) = self.keys.get(&ticket) else { return false };
         keys.iter().all(|key| {
-            let mut before = self.queues.get(key).into_iter().flatten().take_while(|(t, _)| *t != ticket).peekable();
-            before.peek().is_none() || (self.mode(*key, ticket) == Mode::Shared && before.all(|e| e.1 == Mode::Shared))
+            let before = || self.queues.get(key).into_iter().flatten().take_while(|(t, _)| *t != ticket);
+            // What is parked has no place in the queue, and would wait for as long as overwrites keep coming.
+            let joins = |(count, (earlier, _)): (usize, &(Ticket, Mode))| {
+                count + 1 < OVERWRITES_MAX && self.overwrites.allow(*earlier, ticket) && !self.parked.contains_key(key)
+            };
+            before().enumerate().all(joins) || (self.mode(*key, ticket) == Mode::Shared && before().all(|e| e.1 == Mode::Shared))
         })
     }
 
@@ -157,6 +191,7 @@ impl Order {
         self.held.remove(&ticket);
         self.behind_barrier.remove(&ticket);
         self.lift_barrier(ticket);
+        self.overwrites.remove(ticket);
         for key in self.keys.remove(&ticket).unwrap_or_default() {
             if let Some(queue) = self.queues.get_mut(&key) {
                 queue.retain(|&(t, _)| t != ticket);
@@ -170,6 +205,9 @@ impl Order {
                 if queue.is_empty() {
                     self.queues.remove(&key);
                 }
+            }
+            if !self.overwrites.is_empty() {
+                self.wake_next_write(key);
             }
             self.candidates.extend(self.parked.remove(&key).unwrap_or_default());
         }
@@ -215,6 +253,34 @@ mod tests {
         assert_eq!(o.next_ready(), Some(b));
         o.done(b);
         assert_eq!(o.len(), 0);
+    }
+
+    #[test]
+    fn only_overwrites_of_other_blocks_run_together_and_they_starve_nobody() {
+        let at = |sec| TimeSpec { sec, nsec: 0 };
+        let start = |o: &mut Order, extent, sec| {
+            let ticket = o.admit(&[(A, Exclusive)]);
+            o.note_write(ticket, A, extent, Some(at(sec)));
+            (ticket, o.next_ready().inspect(|ready| o.begin_overwrite(*ready, A, extent, at(sec), 1 << 20)) == Some(ticket))
+        };
+        for (extent, sec, joins) in [((8192, 10), 5, true), ((4095, 10), 5, false), ((8192, 1 << 20), 5, false), ((8192, 10), 4, false)] {
+            let mut o = Order::default();
+            let (first, _) = start(&mut o, (0, 10), 5);
+            let (second, is_running) = start(&mut o, extent, sec);
+            assert_eq!((is_running, o.overwritten_at(A)), (joins, Some(at(5))), "{extent:?} at {sec}");
+            let sync = o.admit(&[(A, Exclusive)]);
+            o.done(first);
+            assert_eq!((o.next_ready(), o.next_ready()), ((!joins).then_some(second), None));
+            o.done(second);
+            assert_eq!(o.next_ready(), Some(sync));
+        }
+        let mut o = Order::default();
+        let (first, _) = start(&mut o, (0, 10), 5);
+        let unlink = o.admit(&[(B, Exclusive)]);
+        assert!(o.next_ready() == Some(unlink) && o.blocked(unlink, A));
+        let (second, is_running) = start(&mut o, (8192, 10), 5);
+        o.done(first);
+        assert!(!is_running && run(&mut o) == [unlink, second]);
     }
 
     /// Runs each operation to its end, as changes of names do.

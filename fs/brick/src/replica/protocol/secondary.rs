@@ -111,7 +111,10 @@ impl Secondary {
             let keys: Vec<_> = received.touches.iter().map(|&g| (g, Exclusive)).collect();
             let ticket = cx.order.admit(&keys);
             if let RepOp::Fop { fop, .. } = &received.rep {
-                cx.hold_if_cold(ticket, fop);
+                if let Fop::Write { gfid, offset } = *fop {
+                    cx.order.note_write(ticket, gfid, (offset, received.payload.len()), Some(received.time));
+                }
+                cx.hold_if_cold(ticket, fop, received.payload.len());
             }
             local.record_change(cx, &received);
             if !received.is_sync() {
@@ -145,7 +148,7 @@ impl Secondary {
             }
             Some(write) => {
                 accounts.begin_write(cx, &op);
-                return cx.submit(DataTask::Replicated(Box::new(op), ticket), write);
+                return cx.submit_write(ticket, DataTask::Replicated(Box::new(op), ticket), write);
             }
             None => accounts.follow_change(cx, &op, |cx| apply(cx, &op)),
         };

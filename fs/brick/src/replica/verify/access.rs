@@ -9,7 +9,6 @@ use brickraft_vocabulary::checksum;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::internal::effects::Change;
-use brickraft_vocabulary::wire::DirectRead;
 use rustix::fs::OFlags;
 use std::collections::BTreeSet;
 
@@ -115,13 +114,4 @@ fn is_too_long(cx: &mut Cx, &Attr { gfid, size, .. }: &Attr) -> bool {
 pub fn damaged_entry(cx: &mut Cx, fop: &Fop, result: &FopResult) -> Option<FileBlocks> {
     let (Fop::Lookup { .. } | Fop::GetAttr { .. }, Ok(Reply::Attr(attr))) = (fop, result) else { return None };
     is_too_long(cx, attr).then_some((attr.gfid, 0..1))
-}
-
-/// The reply to a direct read. It has the stored checksums, which the mount verifies.
-pub fn direct_reply(cx: &mut Cx, read: &DirectRead) -> FopResult {
-    if cx.has_broken_seal(read.gfid, false) {
-        return Err(Errno::EIO);
-    }
-    let sums = cx.checksums.sums_for_read(&mut cx.store, read.gfid, read.offset, read.bytes())?;
-    Ok(sums.map_or(Reply::Payload, |sums| Reply::Data(checksum::encode(&sums).into())))
 }

@@ -16,6 +16,7 @@ pub mod access;
 pub mod arbitration;
 pub mod blocks;
 pub mod confirm;
+pub mod direct_reads;
 pub mod first_use;
 pub mod integrity;
 pub mod known_damage;

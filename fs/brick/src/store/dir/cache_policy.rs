@@ -25,7 +25,7 @@ const KEPT_BYTES: u64 = 32 << 20;
 pub(super) const WINDOW_BYTES: u64 = 8 << 20;
 /// A shorter write is never direct, and belongs to a stream only if it ends at EOF.
 const LARGE_WRITE_BYTES: usize = 512 << 10;
-/// A file has one write in flight, so direct writes pay only below this mean latency. A spinning disk needs longer.
+/// A growing file has one write in flight, so direct writes pay only below this mean latency. A spinning disk needs longer.
 const DIRECT_LATENCY_MAX: Duration = Duration::from_millis(8);
 /// Direct writes pause for this long after a failure, or once a slow disk has cost them 1% of this time.
 const DIRECT_PAUSE: Duration = Duration::from_secs(60);

@@ -85,7 +85,7 @@ impl DataPath {
         // Each arm either returns with the operation started, or yields its reply.
         let reply = match op {
             DataOp::Read { len, .. } if len as usize > PAYLOAD_BYTES_MAX => DataDone::Read(Err(Errno::EINVAL)),
-            DataOp::Read { gfid, offset, len } => match index.file(gfid) {
+            DataOp::Read { gfid, offset, len } => match index.file_to_read(gfid, None) {
                 Ok(file) if len > 0 && i64::try_from(offset).is_ok() => {
                     return queue.submit(Data(Job::Read(token)), FileOp::Read { file, offset, len });
                 }

@@ -135,6 +135,7 @@ impl DirStore {
             index,
             creator: Creator::new(),
             remover: Default::default(),
+            ballast: Default::default(),
             sweeper,
             unsaved_cursors: Default::default(),
             change_log,

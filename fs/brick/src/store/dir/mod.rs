@@ -1,10 +1,11 @@
 //! [`DirStore`]: a brick in a directory of a Linux file system. See FORMAT.md, "brick", for what lies where.
 //!
 //! It dispatches to parts that own their state: `namespace` (names and attributes), `data` (reads and writes) with its `cache_policy`,
-//! `durability` (dirty bitmap, signatures, syncs) and `prefetch`. Their asynchronous I/O shares one `queue`, and `sys` has the system calls.
+//! `durability` (dirty bitmap, signatures, syncs), `ballast` and `prefetch`. Their asynchronous I/O shares one `queue`, and `sys` has the system calls.
 //!
 //! `lifecycle` creates and opens bricks, `own` is their identity, `probe` measures their limits, and `plain` reads one that may be in use.
 
+mod ballast;
 mod cache_policy;
 mod data;
 mod default_acls;
@@ -73,6 +74,7 @@ pub struct DirStore {
     index: Index,
     creator: create::Creator,
     remover: remove::Remover,
+    ballast: ballast::Ballast,
     sweeper: sweep::Sweeper,
     /// See [`BrickStore::take_change_log`].
     change_log: Vec<Bytes>,
@@ -104,6 +106,30 @@ impl DirStore {
     /// `ENOENT`, `EISDIR`, `EINVAL`, or the disk's.
     pub fn file(&mut self, gfid: Gfid) -> Result<std::sync::Arc<File>, Errno> {
         self.index.file(gfid)
+    }
+
+    /// The same, for reads that leave its access time alone.
+    #[doc(hidden)]
+    pub fn file_without_atime(&mut self, gfid: Gfid) -> Result<std::sync::Arc<File>, Errno> {
+        self.index.file_to_read(gfid, Some(true))
+    }
+
+    /// Decides whether a file's next [`DataOp::Read`]s leave its access time alone. They report what is wrong with the file.
+    #[doc(hidden)]
+    pub fn set_no_atime(&mut self, gfid: Gfid, no_atime: bool) {
+        self.index.set_no_atime(gfid, no_atime);
+    }
+
+    /// Holds small data operations back until [`Self::unplug`], which submits them together. The caller must not wait meanwhile.
+    #[doc(hidden)]
+    pub fn plug(&mut self) {
+        self.queue.plug();
+    }
+
+    /// Returns whether anything was held back.
+    #[doc(hidden)]
+    pub fn unplug(&mut self) -> bool {
+        self.queue.unplug()
     }
 
     /// A directory, as the brick keeps it open for listings.
@@ -172,6 +198,7 @@ impl BrickStore for DirStore {
 
     fn intact(&mut self) -> bool {
         self.creator.invalidate();
+        self.index.companions.forget_warm_pages();
         let links = self.index_dir.metadata().map_or(self.index_links, |found| found.nlink());
         self.index_links = self.index_links.max(links);
         if links < self.index_links {
@@ -181,6 +208,7 @@ impl BrickStore for DirStore {
         if !intact {
             self.index.forget_all();
         }
+        self.ballast.refill(self.index.private());
         intact
     }
 
@@ -334,7 +362,7 @@ impl BrickStore for DirStore {
 
     fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
         self.sweeper.check(&mut self.index, named_objects(fop))?;
-        let (Self { index, durability, creator, remover, .. }, time) = (self, ctx.time);
+        let (Self { index, durability, creator, remover, ballast, .. }, time) = (self, ctx.time);
         creator.observe(fop);
         for (gfid, _) in touches(fop).filter(|(_, touch)| *touch == Touch::Names) {
             // If there is no such directory, the operation itself says so.
@@ -353,7 +381,11 @@ impl BrickStore for DirStore {
                 remover.remove(index, durability, fop, (*parent, name), time).map(done)
             }
             Fop::Rename { parent, name, new_parent, new_name, flags } => {
-                remover.rename(index, durability, [(*parent, name), (*new_parent, new_name)], *flags, time)
+                let mut rename = || remover.rename(index, durability, [(*parent, name), (*new_parent, new_name)], *flags, time);
+                match rename() {
+                    Err(Errno::ENOSPC) if ballast::Ballast::covers(fop) => ballast.lend(rename),
+                    result => result,
+                }
             }
             Fop::SetAttr { gfid, set } => attributes::set_attr(index, durability, *gfid, set, time).map(Reply::Attr),
             Fop::Fallocate { gfid, offset, len, mode } => {

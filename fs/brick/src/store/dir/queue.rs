@@ -55,6 +55,15 @@ impl IoQueue {
         self.ring.submit(self.last_id, op);
     }
 
+    /// See [`FileRing::plug`].
+    pub fn plug(&mut self) {
+        self.ring.plug();
+    }
+
+    pub fn unplug(&mut self) -> bool {
+        self.ring.unplug()
+    }
+
     /// Submits an operation that the ring may refuse. `submit` gets its id, and returns whether it was taken.
     pub fn try_submit(&mut self, job: Job, submit: impl FnOnce(&mut FileRing, u64) -> bool) -> bool {
         self.last_id += 1;

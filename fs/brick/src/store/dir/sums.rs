@@ -11,7 +11,8 @@ use brickraft_vocabulary::checksum::{BLOCK_BYTES, ZEROS};
 use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, Gfid, if_any};
 use brickraft_vocabulary::lru::Lru;
 use bytes::Bytes;
-use rustix::fs::{Mode, OFlags, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{Mode, OFlags, fcntl_setfl};
+use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -21,6 +22,8 @@ use std::sync::Arc;
 /// The file with the brick's generations.
 pub const GENERATIONS_FILE: &str = "generations";
 const OPEN_COMPANIONS_MAX: usize = 256;
+/// Further pages are probed each time.
+const WARM_PAGES_MAX: usize = 16_384;
 
 /// A bucket can hold any number of files, so the directory depends on the whole gfid.
 fn companion_dir(gfid: Gfid) -> String {
@@ -35,11 +38,26 @@ pub fn companion_path(gfid: Gfid) -> Vec<u8> {
 pub struct Companions {
     private: Arc<File>,
     open: Lru<Gfid, Arc<File>>,
+    /// The pages that were in the kernel's cache a moment ago, by file and number.
+    warm: HashSet<(Gfid, u64)>,
 }
 
 impl Companions {
     pub fn new(private: Arc<File>) -> Self {
-        Self { private, open: Lru::new(OPEN_COMPANIONS_MAX) }
+        Self { private, open: Lru::new(OPEN_COMPANIONS_MAX), warm: HashSet::new() }
+    }
+
+    pub fn is_warm(&self, gfid: Gfid, offset: u64) -> bool {
+        self.warm.contains(&(gfid, offset / BLOCK_BYTES))
+    }
+
+    pub fn note_warm(&mut self, gfid: Gfid, offset: u64) {
+        self.warm.extend((self.warm.len() < WARM_PAGES_MAX).then_some((gfid, offset / BLOCK_BYTES)));
+    }
+
+    /// To be called periodically.
+    pub fn forget_warm_pages(&mut self) {
+        self.warm.clear();
     }
 
     pub fn cached(&mut self, gfid: Gfid) -> Option<Arc<File>> {
@@ -101,14 +119,7 @@ impl SumSource for DirStore {
     }
 
     fn read_content(&mut self, gfid: Gfid, offset: u64, len: usize) -> Res<Bytes> {
-        let file = self.index.file(gfid)?;
-        let flags = fcntl_getfl(&file)?;
-        let is_changed = !flags.contains(OFlags::NOATIME) && fcntl_setfl(&file, flags | OFlags::NOATIME).is_ok();
-        let data = read(Some(&file), offset, len);
-        if is_changed {
-            fcntl_setfl(&file, flags)?;
-        }
-        data
+        read(Some(&*self.index.file_to_read(gfid, Some(true))?), offset, len)
     }
 
     fn next_in_content(&mut self, gfid: Gfid, offset: u64) -> Res<Option<u64>> {

@@ -4,7 +4,7 @@ use super::accounts::{Accounts, Entry, affects_entry, changes_xattrs, optional};
 use super::count::is_out_of_sync;
 use super::snapshots::heals_snapshot;
 use crate::heal::{HealCall, STRANGER};
-use crate::replica::protocol::flight::Op;
+use crate::replica::protocol::{flight::Op, tasks::DataTask};
 use crate::replica::{Cx, RepOp};
 use crate::store::DataDone;
 use brickraft_vocabulary::fop::{Fop, FopResult, Gfid, Reply};
@@ -53,8 +53,12 @@ impl Accounts {
 
     /// Takes the charge from its result. After an error, [`Self::settle`] measures the file.
     pub fn end_write(&mut self, cx: &mut Cx, op: &Op, done: &DataDone) {
-        let (Some(&Fop::Write { gfid, offset }), DataDone::Write(Ok(attr))) = (op.fop(), done) else { return };
-        self.unsettled.remove(&gfid);
+        let Some(&Fop::Write { gfid, offset }) = op.fop() else { return };
+        let DataDone::Write(Ok(attr)) = done else { return self.unsettled.extend([gfid]) };
+        // Other writes to the file may be in flight.
+        if !cx.tasks.on_disk().any(|task| matches!(task, DataTask::Replicated(other, 1..) if other.touches == op.touches)) {
+            self.unsettled.remove(&gfid);
+        }
         if let Some(old) = self.entries.get(&gfid).copied() {
             let dense = Entry { xattr_bytes: old.xattr_bytes, ..Entry::dense(attr, old.label) };
             let new = if old.is_dense && offset <= old.size { dense } else { self.measure(cx, attr, Some(old)).unwrap_or(dense) };

@@ -96,7 +96,10 @@ impl Primary {
             Fop::Release { gfid } => return self.release(cx, &r, gfid),
             _ => cx.order.admit(&keys(&r.fop)),
         };
-        if !confirmed && cx.hold_if_cold(ticket, &r.fop) {
+        if let Fop::Write { gfid, offset } = r.fop {
+            cx.order.note_write(ticket, gfid, (offset, r.payload.len()), r.time);
+        }
+        if !confirmed && cx.hold_if_cold(ticket, &r.fop, r.payload.len()) {
             self.prefetch_at_second_brick(cx, &r.fop);
         }
         let task = if is_change(&r.fop) || matches!(r.fop, Fop::Release { .. }) {
@@ -198,15 +201,20 @@ impl Primary {
             _ => return self.apply_locally(cx, local, r, behind).map(|()| cx.order.done(ticket)),
         };
         let time = cx.time_of(r);
+        let time = cx.order.overwritten_at(gfid).map_or(time, |latest| latest.max(time));
         let mut flight = Flight::new(cx, r, time, vec![gfid], Vec::new());
         (flight.size_before, flight.others_first) = (size_before, others_first);
         let (data_op, is_sync) = (flight.op.data_op(), flight.op.is_sync());
         let seq = self.launch(cx, local, flight);
-        if is_sync {
-            // The changes that it covers have ended, since they were in the same queue. Later ones need not wait.
-            cx.order.done(ticket);
+        match data_op {
+            Some(sync) if is_sync => {
+                // The changes that it covers have ended, since they were in the same queue. Later ones need not wait.
+                cx.order.done(ticket);
+                cx.submit(DataTask::Flight(seq, 0), sync);
+            }
+            Some(write) => cx.submit_write(ticket, DataTask::Flight(seq, ticket), write),
+            None => {}
         }
-        data_op.into_iter().for_each(|op| cx.submit(DataTask::Flight(seq, if is_sync { 0 } else { ticket }), op));
         Ok(())
     }
 

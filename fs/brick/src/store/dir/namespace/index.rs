@@ -9,7 +9,7 @@ use crate::store::dir::sums::Companions;
 use crate::store::dir::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, if_any};
 use brickraft_vocabulary::lru::Lru;
-use rustix::fs::Stat;
+use rustix::fs::{OFlags, Stat, fcntl_setfl};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,6 +43,15 @@ struct OpenFile {
     file: Arc<File>,
     /// Otherwise two links do not prove that one of them is in the index.
     has_one_name: bool,
+    /// Whether the descriptor has `O_NOATIME`, and whether the last mount that read the file wants that.
+    has_no_atime: bool,
+    wants_no_atime: bool,
+}
+
+impl OpenFile {
+    const fn new(file: Arc<File>, has_one_name: bool) -> Self {
+        Self { file, has_one_name, has_no_atime: false, wants_no_atime: false }
+    }
 }
 
 /// Finds a brick's objects, and caches their descriptors.
@@ -211,7 +220,7 @@ impl Index {
     }
 
     pub fn remember_file(&mut self, gfid: Gfid, file: File) {
-        self.files.put(gfid, OpenFile { file: Arc::new(file), has_one_name: true });
+        self.files.put(gfid, OpenFile::new(Arc::new(file), true));
     }
 
     /// Keeps the subdirectory `name` open, because a tree walk asks for it next. A damaged one may have any gfid.
@@ -478,9 +487,28 @@ impl Index {
             (Obj::Leaf(_), stat) if sys::kind(&stat) != FileKind::File => Err(Errno::EINVAL),
             (Obj::Leaf(path), stat) => {
                 let file = Arc::new(sys::open_file(&self.private, &path)?);
-                self.files.put(gfid, OpenFile { file: Arc::clone(&file), has_one_name: stat.st_nlink <= 2 });
+                self.files.put(gfid, OpenFile::new(Arc::clone(&file), stat.st_nlink <= 2));
                 Ok(file)
             }
+        }
+    }
+
+    /// The same for a read that is to leave the access time alone, or not. `None`: as [`Self::set_no_atime`] has said.
+    pub fn file_to_read(&mut self, gfid: Gfid, no_atime: Option<bool>) -> Res<Arc<File>> {
+        let file = self.file(gfid)?;
+        if let Some(open) = self.files.get_mut(gfid) {
+            let no_atime = no_atime.unwrap_or(open.wants_no_atime);
+            if std::mem::replace(&mut open.has_no_atime, no_atime) != no_atime {
+                // Only the file's owner and root may set it.
+                let _ = fcntl_setfl(&*file, if no_atime { OFlags::NOATIME } else { OFlags::empty() });
+            }
+        }
+        Ok(file)
+    }
+
+    pub fn set_no_atime(&mut self, gfid: Gfid, no_atime: bool) {
+        if let (Ok(_), Some(open)) = (self.file(gfid), self.files.get_mut(gfid)) {
+            open.wants_no_atime = no_atime;
         }
     }
 

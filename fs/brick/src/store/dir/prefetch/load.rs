@@ -52,15 +52,22 @@ impl Loader {
             &Need::Objects { ref listings, first, last, after, max } => self.objects(listings, (first, last), after, max),
             Need::Sums { gfid, at } => Ok(sys::read_up_to(&sys::open_file(&self.private, &companion_path(*gfid))?, *at, 1).map(drop)?),
             Need::Data { offset, len, open: Some(file), .. } => data(file, *offset, *len),
-            Need::Data { gfid, offset, len, open: None } => {
-                let path = leaf_path(*gfid);
-                // Opening a device or a FIFO would act on it.
-                if sys::kind(&sys::stat_at(&self.private, &path)?) != FileKind::File {
-                    return Err(Errno::EINVAL);
-                }
-                data(&sys::open_file(&self.private, &path)?, *offset, *len)
+            Need::Data { gfid, offset, len, open: None } => data(&self.file(*gfid)?, *offset, *len),
+            Need::Block { gfid, at } => {
+                let file = self.file(*gfid)?;
+                fcntl_setfl(&file, OFlags::NOATIME).map_err(std::io::Error::from)?;
+                Ok(sys::read_up_to(&file, *at, 1).map(drop)?)
             }
         }
+    }
+
+    fn file(&self, gfid: Gfid) -> Res<File> {
+        let path = leaf_path(gfid);
+        // Opening a device or a FIFO would act on it.
+        if sys::kind(&sys::stat_at(&self.private, &path)?) != FileKind::File {
+            return Err(Errno::EINVAL);
+        }
+        sys::open_file(&self.private, &path)
     }
 
     fn objects(&self, listings: &Listings, (first, last): (u16, u16), after: Option<Gfid>, mut left: usize) -> Res<()> {

@@ -14,14 +14,14 @@ use super::namespace::{index::Index, listing::Listings, query::entries_within};
 use super::queue::{IoQueue, Job};
 use super::sys;
 use super::thread_usage::disk_wait;
-use crate::checksums::layout::sum_offset;
+use crate::checksums::layout::{REGION_BLOCKS, mark_offset, sum_offset};
 use crate::heal::{ENTRIES_MAX, HealCall, OBJECTS_MAX, SUM_BYTES_MAX};
 use crate::store::Access;
 use crate::store::above::ABOVE;
 use crate::store::objects::answer_len;
 use crate::touches::is_change;
 use brickraft_vocabulary::checksum::BLOCK_BYTES;
-use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
+use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, SetAttr};
 use brickraft_vocabulary::inspection::Inspection;
 use budget::{WaitBudget, Work};
 use bytes::Bytes;
@@ -43,6 +43,8 @@ enum Need {
     Objects { listings: Listings, first: u16, last: u16, after: Option<Gfid>, max: usize },
     /// The page of a file's companion that has this offset.
     Sums { gfid: Gfid, at: u64 },
+    /// The block of a file that has this offset. A change of a part of it needs the rest for its checksum.
+    Block { gfid: Gfid, at: u64 },
     /// File data. `open`: the brick's own descriptor, if it has one, so that the kernel's read-ahead goes on.
     Data { gfid: Gfid, offset: u64, len: usize, open: Option<Arc<File>> },
 }
@@ -92,6 +94,10 @@ impl Prefetcher {
                 (names.map(|need| Some(without_index(index, need?))).collect::<Option<_>>().unwrap_or_default(), false)
             }
             Access::Heal(call) => (needs_of_heal(index, call), true),
+            Access::Write { gfid, offset, len } => {
+                let offset = offset.or_else(|| Some(sys::stat_fd(&*index.open_file(gfid)?).ok()?.st_size.cast_unsigned()));
+                (offset.map_or_else(|| vec![Need::Object(gfid)], |offset| needs_of_edit(gfid, offset, len as u64)), false)
+            }
         };
         let mut cached = Cached::Yes;
         for need in &needs {
@@ -103,7 +109,8 @@ impl Prefetcher {
         if cached == Cached::Yes {
             return false;
         }
-        let work = Work { is_cold: cached == Cached::No, is_change: matches!(access, Access::Fop(fop) if is_change(fop)) };
+        let is_change = matches!(access, Access::Write { .. }) || matches!(access, Access::Fop(fop) if is_change(fop));
+        let work = Work { is_cold: cached == Cached::No, is_change };
         // A heal call reads many objects, and no user waits for it.
         if self.budget.allows(work) && !(for_heal && work.is_cold) {
             let ((), waited) = disk_wait(|| needs.iter().for_each(|need| load_here(index, need)));
@@ -152,6 +159,7 @@ fn load_here(index: &mut Index, need: &Need) {
             let _ = open.clone().map_or_else(|| index.dir(*dir), Ok).and_then(|open| sys::stat_opt(&open, &index.far.path(*dir, name)?));
         }
         Need::Sums { gfid, at } => drop(index.companions.get(*gfid).ok().flatten().map(|file| sys::read_up_to(&file, *at, 1))),
+        Need::Block { gfid, at } => drop(index.file_to_read(*gfid, Some(true)).map(|file| sys::read_up_to(&file, *at, 1))),
         Need::Listing { .. } | Need::Objects { .. } | Need::Data { .. } => {}
     }
 }
@@ -191,6 +199,24 @@ fn name_in(parent: Gfid, name: &Bytes) -> Need {
     if is_real { Need::Name { dir: parent, name: name.clone(), open: None } } else { Need::Object(parent) }
 }
 
+/// A file, the pages with the checksums of a range and with a `mark`, and the blocks of which the range has only a part.
+fn needs_of_range(gfid: Gfid, offset: u64, len: u64, mark: Option<u64>) -> Vec<Need> {
+    let end = offset.saturating_add(len);
+    let last = end.saturating_sub(1).max(offset);
+    let mut pages = Vec::from_iter(mark.into_iter().chain([offset, last].map(|at| sum_offset(at / BLOCK_BYTES))));
+    pages.dedup_by_key(|at| *at / BLOCK_BYTES);
+    // A read finds its blocks in the cache, since their checksums are compared after it.
+    let mut parts = Vec::from_iter([offset, end].into_iter().filter(|at| mark.is_some() && !at.is_multiple_of(BLOCK_BYTES)));
+    parts.dedup_by_key(|at| *at / BLOCK_BYTES);
+    let parts = parts.into_iter().map(|at| Need::Block { gfid, at: at - at % BLOCK_BYTES });
+    [Need::Object(gfid)].into_iter().chain(pages.into_iter().map(|at| Need::Sums { gfid, at })).chain(parts).collect()
+}
+
+/// A change of content also reads its region's mark.
+fn needs_of_edit(gfid: Gfid, offset: u64, len: u64) -> Vec<Need> {
+    needs_of_range(gfid, offset, len, Some(mark_offset(offset / BLOCK_BYTES / REGION_BLOCKS)))
+}
+
 fn needs_of_fop(fop: &Fop) -> Vec<Need> {
     match fop {
         Fop::Lookup { parent, name } | Fop::Unlink { parent, name } | Fop::RmDir { parent, name } | Fop::Leave { parent, name, .. } => {
@@ -201,8 +227,9 @@ fn needs_of_fop(fop: &Fop) -> Vec<Need> {
             vec![Need::Listing { dir: *gfid, cookie: *cookie, entries: entries_within(*bytes as usize, *plus), open: None }]
         }
         &Fop::Inspect { gfid, query: Inspection::Sums { offset, end } } => data(gfid, offset, end.saturating_sub(offset)),
-        &Fop::Read { gfid, offset, .. } | &Fop::Write { gfid, offset } => {
-            vec![Need::Object(gfid), Need::Sums { gfid, at: sum_offset(offset / BLOCK_BYTES) }]
+        &Fop::Read { gfid, offset, len } => needs_of_range(gfid, offset, len.into(), None),
+        &Fop::Write { gfid, offset } | &Fop::SetAttr { gfid, set: SetAttr { size: Some(offset @ 1..), .. } } => {
+            needs_of_edit(gfid, offset, 0)
         }
         // A new name has no cached entry, so probing for it tells nothing. File data is read on the ring.
         _ => {

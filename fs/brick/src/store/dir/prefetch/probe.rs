@@ -79,7 +79,10 @@ pub(super) fn probe(index: &mut Index, need: &Need) -> Cached {
         Need::Objects { first, last, .. } if first == last && is_small(index, Bucket(first)) => Cached::Unsure,
         // Sorting a large bucket takes long even if it is cached.
         Need::Objects { .. } => Cached::No,
+        Need::Sums { gfid, at } if index.companions.is_warm(gfid, at) => Cached::Yes,
         Need::Sums { gfid, at } => probe_sums(index, gfid, at),
+        Need::Block { gfid, at } if index.file_to_read(gfid, Some(true)).is_ok_and(|file| would_block(&file, at)) => Cached::No,
+        Need::Block { .. } => Cached::Yes,
         Need::Data { gfid, offset, len, .. } => match probe_object(index, gfid) {
             Cached::Yes => index.file(gfid).map_or(Cached::Yes, |file| probe_data(&file, offset, len)),
             _ => Cached::No,
@@ -134,7 +137,11 @@ fn probe_sums(index: &mut Index, gfid: Gfid, at: u64) -> Cached {
             other => return other.map_or(Cached::Yes, Cached::from),
         }
     }
-    if matches!(index.companions.get(gfid), Ok(Some(file)) if would_block(&file, at)) { Cached::No } else { Cached::Yes }
+    if matches!(index.companions.get(gfid), Ok(Some(file)) if would_block(&file, at)) {
+        return Cached::No;
+    }
+    index.companions.note_warm(gfid, at);
+    Cached::Yes
 }
 
 fn would_block(file: &File, at: u64) -> bool {

@@ -55,7 +55,7 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
     let path = PathBuf::from(disk.at("disk/brick"));
     DirStore::create(&path, conformance::meta()).unwrap();
     let mut store = open(&path);
-    fill(&mut store, 10);
+    fill(&mut store, 11);
     // Opening a brick reads its dirty buckets.
     store.reset_dirty(&BucketSet::new()).unwrap();
     drop(store);
@@ -82,7 +82,8 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
         HealCall::Sums { gfid: file(6, 1), offset: 0, end: u64::MAX },
         HealCall::Stat { gfids: vec![dir(7), file(7, 20)] },
     ];
-    for access in fops.iter().map(Access::Fop).chain(calls.iter().map(Access::Heal)) {
+    let write = Access::Write { gfid: file(11, 1), offset: Some(100_000), len: 10 };
+    for access in fops.iter().map(Access::Fop).chain(calls.iter().map(Access::Heal)).chain([write]) {
         // Forgets how fast the disk is.
         store.prefetcher = Prefetcher::new(store.index.root()).unwrap();
         let before = read_bytes();
@@ -91,6 +92,8 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
         match access {
             Access::Fop(fop) => drop(store.query(fop).unwrap()),
             Access::Heal(call) => drop(execute(&mut store, call).unwrap()),
+            // Its checksum needs the rest of the block.
+            Access::Write { gfid, offset, .. } => drop(sys::read_up_to(&store.file(gfid).unwrap(), offset.unwrap(), 1).unwrap()),
         }
         assert_eq!(read_bytes(), before, "{access:?}");
     }
