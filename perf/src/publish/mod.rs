@@ -104,7 +104,7 @@ fn prepare(part: Part, scratch: &Path, is_smoke: bool) -> Result<Vec<OsString>> 
             command::run(Command::new("tar").arg("-xf").arg(&tar).arg("-C").arg(&tree))?;
             arguments.extend(["--tree".into(), tree.into()]);
         }
-        Part::Rack | Part::Apps => return Ok(vec!["--output".into(), scratch.join("rack").into()]),
+        Part::Rack | Part::Apps | Part::Crowd => return Ok(vec!["--output".into(), scratch.join("rack").into()]),
     }
     Ok(arguments)
 }
@@ -129,7 +129,7 @@ fn measure(part: Part, program: &Path, top: &Path, is_smoke: bool) -> Result<()>
         render(top)
     };
     match command {
-        crate::Command::Rack(options) if part == Part::Apps => rack::run(&options, &mut samples, |samples| save(samples, true)),
+        crate::Command::Rack(options) if part.has_mean() => rack::run(&options, &mut samples, |samples| save(samples, true)),
         command => command.run(&mut samples),
     }?;
     for row in part.rows().iter().filter(|row| !(is_smoke && row.is_cold())) {
@@ -146,7 +146,7 @@ fn render(top: &Path) -> Result<()> {
     pages::generate(&load(top)?)?.iter().try_for_each(|(path, content)| write(&top.join(path), content))
 }
 
-/// Saves each part as it ends, and `apps` after each turn. A part that fails does not stop the others.
+/// Saves each part as it ends, and `apps` and `crowd` after each turn. A part that fails does not stop the others.
 pub(crate) fn run(options: &Options) -> Result<()> {
     let top = if options.smoke { root().join("target/publish-smoke") } else { root().to_owned() };
     fs::create_dir_all(top.join(RESULTS))?;

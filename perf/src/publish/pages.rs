@@ -32,16 +32,15 @@ fn compare(part: Part, row: &Row, samples: &Samples) -> Option<Comparison> {
     part.peers().iter().filter_map(against).min_by(|a, b| a.ratio.total_cmp(&b.ratio))
 }
 
-/// Only the applications have a mean.
 fn mean(part: Part, samples: &Samples) -> Option<Comparison> {
-    let ratio = geometric_mean(part.rows().iter().map(|row| Some(compare(part, row, samples)?.ratio))).filter(|_| part == Part::Apps)?;
+    let ratio = geometric_mean(part.rows().iter().map(|row| Some(compare(part, row, samples)?.ratio))).filter(|_| part.has_mean())?;
     Some(Comparison { part, label: format!("geometric mean of {} workloads", part.rows().len()), peer: "the best in each", ratio })
 }
 
 /// What the main README shows of a part: its mean, its headline rows, and for volumes the worst row.
 fn headlines(part: Part, samples: &Samples) -> Vec<Comparison> {
     let speeds = || part.rows().iter().filter(|row| row.kind != Kind::Cost).filter_map(|row| Some((row, compare(part, row, samples)?)));
-    let worst = speeds().min_by(|a, b| a.1.ratio.total_cmp(&b.1.ratio)).filter(|_| matches!(part, Part::Volumes | Part::Apps));
+    let worst = speeds().min_by(|a, b| a.1.ratio.total_cmp(&b.1.ratio)).filter(|_| part == Part::Volumes || part.has_mean());
     let mut shown = Vec::from_iter(mean(part, samples));
     let is_worst = |row: &Row| worst.as_ref().is_some_and(|(worst, _)| worst.measurement == row.measurement);
     shown.extend(speeds().filter(|(row, _)| row.is_headline && !is_worst(row)).map(|(_, speed)| speed));
@@ -102,6 +101,7 @@ fn summary(records: &[&(Part, Record)], speeds: &[Comparison]) -> String {
         text += match part {
             Part::Volumes => "The `volumes` rows are for one replica group and one mount, which is the best case.\n",
             Part::Apps => "The `apps` rows are applications on a volume of four servers, against GlusterFS, MooseFS and CephFS.\n",
+            Part::Crowd => "In `crowd`, 16 mounts work as one parallel job with the IO500's access patterns, against the same peers.\n",
             _ => "",
         };
         let note = if record.is_incomplete { " (an incomplete run)" } else { "" };
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_has_eight_figures_with_the_worst_application_and_the_commit_of_each_part() {
+    fn the_readme_has_ten_figures_with_the_worst_application_and_the_commit_of_each_part() {
         let measured = |&part: &Part| {
             let mut record =
                 Record { commit: if part == Part::Apps { "new" } else { "old" }.into(), machine: "m".into(), ..Record::default() };
@@ -160,7 +160,7 @@ mod tests {
         };
         let files = generate(&Part::value_variants().iter().map(measured).collect::<Vec<_>>()).unwrap();
         let (readme, chart) = (&files[0].1, &files[2].1);
-        assert_eq!(chart.matches(" × ").count(), 8, "{chart}");
+        assert_eq!(chart.matches(" × ").count(), 10, "{chart}");
         for text in ["| the best in each | 3.5 |", "| chown -R (the worst row) | GlusterFS | **0.50** |", "commit new on m: apps."] {
             assert!(readme.contains(text), "{text}: {readme}");
         }

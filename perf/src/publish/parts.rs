@@ -1,4 +1,4 @@
-//! What is published. The sizes are chosen so that `apps` takes about twenty minutes on two cores, and the rest ten.
+//! What is published. The sizes are chosen so that `apps` and `crowd` each take about twenty minutes on two cores, and the rest ten.
 
 use crate::rack::apps;
 use clap::ValueEnum;
@@ -12,6 +12,7 @@ pub(super) enum Part {
     Unions,
     Rack,
     Apps,
+    Crowd,
 }
 
 /// What a row's values mean.
@@ -115,7 +116,26 @@ const APPS: &[Row] = &{
     rows
 };
 
+const CROWD: &[Row] = &[
+    Row::rate("own-file-write-MiB", "a file each: write", "MiB/s"),
+    Row::rate("own-file-read-MiB", "a file each: read", "MiB/s"),
+    Row::rate("one-file-write-MiB", "one file: write", "MiB/s"),
+    Row::rate("one-file-read-MiB", "one file: read", "MiB/s"),
+    Row::rate("own-directory-create", "a directory each: create", "files/s"),
+    Row::rate("own-directory-stat", "a directory each: stat", "files/s"),
+    Row::rate("own-directory-delete", "a directory each: delete", "files/s"),
+    Row::rate("one-directory-create", "one directory: create", "files/s"),
+    Row::rate("one-directory-stat", "one directory: stat", "files/s"),
+    Row::rate("one-directory-read", "one directory: read", "files/s"),
+    Row::rate("one-directory-delete", "one directory: delete", "files/s"),
+];
+
 impl Part {
+    /// Whether its rows have a geometric mean.
+    pub(super) const fn has_mean(self) -> bool {
+        matches!(self, Self::Apps | Self::Crowd)
+    }
+
     pub(super) const fn rows(self) -> &'static [Row] {
         match self {
             Self::Store => STORE,
@@ -124,6 +144,7 @@ impl Part {
             Self::Unions => UNIONS,
             Self::Rack => RACK,
             Self::Apps => APPS,
+            Self::Crowd => CROWD,
         }
     }
 
@@ -133,7 +154,7 @@ impl Part {
             Self::Volumes => &["GlusterFS", "MooseFS"],
             Self::Unions => &["overlayfs", "fuse-overlayfs"],
             Self::Rack => &["MooseFS"],
-            Self::Apps => &["GlusterFS", "MooseFS", "CephFS"],
+            Self::Apps | Self::Crowd => &["GlusterFS", "MooseFS", "CephFS"],
         }
     }
 
@@ -150,6 +171,7 @@ impl Part {
             Self::Unions => format!("union --systems brickraft,brickraft-device,overlayfs,fuse-overlayfs --large {large} {common}"),
             Self::Rack => "rack --systems brickraft,moose --rounds 1 --only wide".into(),
             Self::Apps => format!("rack --only apps --rounds {rounds} --size {}", if is_smoke { "tiny" } else { "short" }),
+            Self::Crowd => format!("rack --only crowd --rounds {rounds}{}", if is_smoke { " --size tiny" } else { "" }),
         }
     }
 }
