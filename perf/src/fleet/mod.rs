@@ -23,7 +23,7 @@ use std::time::Duration;
 const VOLUME: &str = "fleet";
 const SOURCE: &str = "127.0.0.1:fleet";
 /// Descriptors that the primary's server needs for each client.
-const FILES_PER_CLIENT: u32 = 3;
+const FILES_PER_CLIENT: u32 = 4;
 /// A turn is killed when less than this is left.
 const SPARE_THREADS: u64 = 3000;
 const SPARE_MEMORY_KIB: u64 = 1 << 20;

@@ -380,7 +380,8 @@ impl Client {
             if self.is_closed() || caller.is_interrupted(self.session.is_stalled()) {
                 return false;
             }
-            if waited >= self.options.patience && waited - asked >= ASK_AGAIN {
+            // If all mounts of an overloaded primary asked the servers, they would add to its load.
+            if waited >= self.options.patience && waited - asked >= ASK_AGAIN && !self.grant.is_confirmed_by(route) {
                 asked = waited;
                 // What others have learnt meanwhile has not helped this call: ask on from there.
                 self.view.refresh(self.view.route().version);

@@ -10,13 +10,16 @@ use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Fop};
 use brickraft_vocabulary::group::BrickId;
-use brickraft_vocabulary::leases::DELIVERY;
+use brickraft_vocabulary::leases::{DELIVERY, MARGIN};
 use brickraft_vocabulary::session::{Grant, Renew, Report, SessionReply, SessionRequest, SessionTimeout, Tagged, WriteScope};
-use brickraft_vocabulary::wire::{HAS_PROJECTS, LEASE};
+use brickraft_vocabulary::wire::{HAS_PROJECTS, LEASE, NOTICE};
 use std::time::{Duration, Instant};
 
 /// A request about the session is then repeated on another connection, because TCP retransmits ever more slowly during a cut.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
+
+/// Until the next heartbeat is overdue, with the default timeout. A failover takes about as long.
+const CONFIRMED_FOR: Duration = NOTICE.saturating_add(MARGIN);
 
 /// See the module's text.
 #[derive(Debug, Default)]
@@ -32,6 +35,8 @@ struct State {
     id: u64,
     /// The primary at which heartbeats extend that id.
     extended_at: Option<(BrickId, u64)>,
+    /// When the last heartbeat that it has accepted was sent.
+    confirmed: Option<Instant>,
     /// The group's roster may have this session.
     is_enrolled: bool,
     timeout: SessionTimeout,
@@ -66,6 +71,12 @@ impl GroupGrant {
 
     pub(crate) fn is_enrolled(&self) -> bool {
         self.state().is_enrolled
+    }
+
+    /// Whether the primary's server has just confirmed that it still is the primary. A call that is slow then needs no other server.
+    pub(crate) fn is_confirmed_by(&self, route: &Route) -> bool {
+        let state = self.state();
+        state.extended_at == Some(route.life()) && state.confirmed.is_some_and(|sent| driver::since(sent) < CONFIRMED_FOR)
     }
 
     pub(super) fn timeout(&self) -> SessionTimeout {
@@ -197,6 +208,7 @@ impl Client {
         let mut state = self.grant.state();
         let Some(life) = state.extended_at.filter(|_| state.id == id) else { return };
         if is_extended {
+            state.confirmed = Some(sent);
             self.exclusive.extend(life, sent, state.timeout.lease());
             return self.session.heard();
         }
