@@ -1,9 +1,11 @@
-//! A full disk refuses new names, but not the renames that finish an operation on several buckets.
+//! What must still work on a full disk, and what a write that fails there may change.
 
+use crate::lab::Lab;
+use crate::snapshot_stress::use_small_disk;
 use crate::support::{Unmount, command, run};
 use brickraft_fs::fop::{Errno, Fop, Gfid, TimeSpec};
 use brickraft_fs::store::{BrickMeta, BrickStore, DirStore, OpCtx};
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 /// Their names fill several blocks of a directory.
@@ -47,4 +49,26 @@ fn a_full_ext4_finishes_renames_between_buckets() {
 #[test]
 fn a_full_xfs_finishes_renames_between_buckets() {
     renames_into_far_succeed("mkfs.xfs");
+}
+
+#[test]
+fn a_write_over_data_and_a_hole_counts_the_bytes_that_it_has_changed() {
+    const OLD: usize = 64 << 10;
+    let mut lab = Lab::new();
+    lab.hosts[..2].iter().for_each(|host| use_small_disk(host, "mkfs.ext4 -b 4096 -m 0", "loop"));
+    lab.start_cluster();
+    lab.start_volume();
+    lab.hosts[0].ok(&["volume", "set", "rep", "performance.write-behind", "off"]);
+    let path = lab.hosts[2].mount("h3", "rep", "mnt").join("sparse");
+    let file = File::create(&path).expect("create");
+    file.set_len(4 << 20).and_then(|()| file.write_all_at(&vec![b'o'; OLD], 0)).and_then(|()| file.sync_all()).expect("write");
+    for host in &lab.hosts[..2] {
+        run(host
+            .command(["sh", "-c", r#"cd "$0"; for size in 1M 4k; do dd if=/dev/zero of=disk/$size bs=$size; sync -f disk; done"#])
+            .arg(&host.dir));
+    }
+    let written = file.write_at(&vec![b'n'; 900_000], 0).unwrap_or(0);
+    assert!(written < 900_000, "the disks are full");
+    let content = fs::read(lab.hosts[0].mount("h1", "rep", "mnt").join("sparse")).expect("read");
+    assert_eq!(content.iter().rposition(|byte| *byte == b'n').map_or(0, |last| last + 1), written);
 }

@@ -47,7 +47,7 @@ use std::ops::Range;
 
 type Res<T> = Result<T, Errno>;
 
-const fn is_out_of_space(error: Errno) -> bool {
+pub(crate) const fn is_out_of_space(error: Errno) -> bool {
     matches!(error, Errno::ENOSPC | Errno::EDQUOT)
 }
 

@@ -3,6 +3,7 @@
 use super::membership::Health;
 use super::order::Ticket;
 use super::transport::Delivery;
+use crate::checksums::is_out_of_space;
 use crate::heal::ChangeSet;
 use crate::replica::{BrickId, ClientRequest, Cx, RepOp};
 use crate::store::{DataDone, DataOp};
@@ -77,6 +78,15 @@ impl Op {
         let offset = if let Some(Fop::Write { offset, .. }) = self.fop() { *offset } else { 0 };
         let len = u32::try_from(attr.size.saturating_sub(offset).min(self.payload.len() as u64)).unwrap_or(u32::MAX);
         if len == 0 && !self.payload.is_empty() { Err(Errno::ENOSPC) } else { Ok(Reply::Written { len, attr }) }
+    }
+
+    /// The answer to a write that has overwritten some data, and then found no space for a hole. The store reports only the error.
+    fn overwritten_part(&self, cx: &mut Cx) -> Option<Reply> {
+        let &Fop::Write { gfid, offset } = self.fop()? else { return None };
+        let (_, hole) = cx.store.heal_next_data(gfid, offset).ok()?.filter(|(start, _)| *start == offset)?;
+        let stored = cx.store.heal_read(gfid, offset, (hole - offset).min(self.payload.len() as u64) as usize).ok()?;
+        let len = stored.iter().zip(&self.payload).take_while(|(stored, sent)| stored == sent).count();
+        (1..self.payload.len()).contains(&len).then_some(Reply::Written { len: len as u32, attr: cx.attr(gfid).ok()? })
     }
 
     pub fn is_short(&self, result: &FopResult) -> bool {
@@ -197,7 +207,11 @@ impl Flight {
             Err(e) => {
                 let good: Vec<_> = self.results.keys().copied().filter(|brick| !self.waits_for(*brick)).collect();
                 if good.is_empty() {
-                    return Some(Outcome::Failed);
+                    let Some(written) = is_out_of_space(*e).then(|| self.op.overwritten_part(cx)).flatten() else {
+                        return Some(Outcome::Failed);
+                    };
+                    self.local = Some(Ok(written));
+                    return Some(Outcome::ShortWrite);
                 }
                 cx.note_damage(format!("operation {seq} failed on this brick ({e}) but succeeded on bricks {good:016x?}"));
                 health.step_down(good);
