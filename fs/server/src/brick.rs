@@ -423,7 +423,9 @@ impl BrickServer {
 
     /// Starts to make `to` the primary while this brick stays in sync; false if the group is not ready for that.
     pub fn transfer_primary(&self, to: BrickId) -> bool {
-        self.core(|core| core.transfer_primary(to)) == Some(true) && self.deliver(ReplicaEvent::Timer)
+        // The next primary would begin its wait for a dead mount anew.
+        let awaits_mounts = self.roster.has_absentees();
+        !awaits_mounts && self.core(|core| core.transfer_primary(to)) == Some(true) && self.deliver(ReplicaEvent::Timer)
     }
 
     /// Settles what is in doubt with the copies of `source`. Returns how many objects are left, and the group's epoch.

@@ -41,6 +41,11 @@ impl RosterState {
         Some(self.tenure()?.since)
     }
 
+    /// See [`Roster::has_absentees`].
+    pub(crate) fn has_absentees(&self) -> bool {
+        self.get().is_some_and(|roster| roster.has_absentees())
+    }
+
     /// Waits until a primary knows its roster.
     pub(crate) async fn loaded(&self) -> Result<(), ReplicaError> {
         self.wait(NOTICE, || self.get().is_some() || self.tenure().is_none()).await
@@ -125,7 +130,7 @@ impl BrickServer {
     pub(crate) fn review_roster(&self) {
         let (now, state) = (now(), &self.roster);
         state.channels.borrow_mut().retain(|_, channel| channel.strong_count() > 0);
-        let has_absentees = state.get().is_some_and(|roster| roster.has_absentees());
+        let has_absentees = state.has_absentees();
         self.core(|core| core.set_lock_expiry(state.timeout.get().expiry(), has_absentees));
         let Some(mut roster) = state.get() else { return };
         let elapsed = state.tenure().map_or(Duration::ZERO, |mut tenure| now - std::mem::replace(&mut tenure.reviewed, now));
