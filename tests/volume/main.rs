@@ -40,6 +40,7 @@ mod replaced_brick;
 mod reported_damage;
 mod restart_damage;
 mod restore;
+mod rivals;
 mod scale;
 mod snapshot_admin;
 mod snapshot_stress;

@@ -11,7 +11,7 @@ use std::path::Path;
 const FSX_SECONDS: u64 = 3;
 
 /// `rep`: 3 x 2 bricks, of which each host has two.
-fn start(lab: &Lab) {
+pub fn start(lab: &Lab) {
     let bricks: Vec<String> = (0..6_usize).map(|n| lab.hosts[n.div_ceil(2) % 3].brick_name(&format!("brick{n}"))).collect();
     let create = ["volume", "create", "rep", "replica", "2"].into_iter().chain(bricks.iter().map(String::as_str));
     lab.hosts[0].ok(&create.collect::<Vec<_>>());

@@ -6,6 +6,7 @@ use super::failed_lookups::FailedLookups;
 use super::filesystem::{Asker, Entry, Name, Res};
 use super::kernel_cache::KernelCache;
 use super::nodes::{Nodes, generation};
+use super::racing_renames::RacingRenames;
 use super::replies::Replies;
 use super::retries::Retries;
 use brickraft_vocabulary::caller::Caller;
@@ -23,12 +24,13 @@ pub(super) struct Lookups {
     replies: Arc<Replies>,
     pub(super) retries: Retries,
     pub(super) failed: FailedLookups,
+    pub(super) renames: RacingRenames,
 }
 
 impl Lookups {
     pub(super) fn new(backend: Arc<Backend>, nodes: Arc<Nodes>, cache: Arc<KernelCache>, replies: Arc<Replies>) -> Self {
         let retries = Retries::new(Arc::clone(&backend.volume));
-        Self { backend, nodes, cache, replies, retries, failed: FailedLookups::default() }
+        Self { backend, nodes, cache, replies, retries, failed: FailedLookups::default(), renames: RacingRenames::default() }
     }
 
     pub(super) fn look_up(&self, asker: Asker, (ino, name): Name<'_>) -> Res<Entry> {
@@ -45,6 +47,8 @@ impl Lookups {
                 let fop = Fop::Lookup { parent, name: Bytes::copy_from_slice(name) };
                 self.retries
                     .look_up(caller, || backend.call_attr(caller, &fop))
+                    .inspect_err(|e| _ = (*e == Errno::ENOENT).then(|| self.renames.end(asker.pid)))
+                    .and_then(|attr| self.renames.check(backend, nodes, caller, (parent, name), &attr).map(|()| attr))
                     .map(|attr| replies.entry_at((caller, ticket), parent, name, attr))
                     .inspect(|entry| _ = self.failed.take(asker.pid, entry.ino))
                     .or_else(|e| self.keep_name(asker, parent, name, e))

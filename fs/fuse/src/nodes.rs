@@ -58,6 +58,8 @@ struct Node {
     /// Of a directory: its attributes as last seen.
     dir: Option<Box<Attr>>,
     lookups: u64,
+    /// When the last one was.
+    found: Instant,
     content: Content,
     /// Of a directory: where the kernel has it.
     place: Option<Place>,
@@ -113,7 +115,7 @@ impl Nodes {
         let count = |number| {
             let mut live = self.live.of(number);
             let node = live.entry(number).or_insert_with(|| Node::new(attr));
-            node.lookups += 1;
+            (node.lookups, node.found) = (node.lookups + 1, Instant::now());
             node.note(attr);
             resume::save(&self.journal, number, Some(node));
             INodeNo(number)
@@ -147,6 +149,13 @@ impl Nodes {
             return;
         }
         if is_dir { self.index_mut().place(&self.live, ino.0, Some(place)) } else { self.index_mut().label(&self.live, ino.0, Some(place)) }
+    }
+
+    /// If the kernel has an object, and has last found it under another name than this: that name if it is known, and when that was.
+    pub(super) fn other_name(&self, gfid: Gfid, (parent, name): (Gfid, &[u8])) -> Option<(Option<Place>, Instant)> {
+        let number = self.id_of(gfid)?.0;
+        let (known, found) = self.live.of(number).get(&number).map(|node| (node.name(), node.found))?;
+        known.as_ref().is_none_or(|known| (known.0, &known.1[..]) != (parent, name)).then_some((known, found))
     }
 
     /// Counts another lookup of the node that was last found under this name, and returns what is known of its attributes.
@@ -439,6 +448,7 @@ impl Node {
             kind: None,
             dir: None,
             lookups: 0,
+            found: Instant::now(),
             content: Content::default(),
             place: None,
             set_gid_group: None,

@@ -120,14 +120,14 @@ impl FileSystem for Edge {
             .inspect(|entry| self.replies.note_use(asker, entry.ino, &entry.stat.attr))
     }
 
-    fn symlink(&self, asker: Asker, (parent, name): Name<'_>, target: &[u8]) -> Res<Entry> {
+    fn symlink(&self, asker: Asker, (parent, given): Name<'_>, target: &[u8]) -> Res<Entry> {
         let (asker, owner) = self.idmap.creator(asker);
         let (caller, ticket) = (&asker.caller(), self.replies.ticket());
-        let (parent, name) = (self.dirs.dir_to_change(parent)?, Bytes::copy_from_slice(name));
+        let (parent, name) = (self.dirs.dir_to_change(parent)?, Bytes::copy_from_slice(given));
         let (gfid, User { uid, gid }) = (new_gfid(parent, &name, FileKind::Symlink), owner);
         self.backend
             .make(caller, Fop::Symlink { parent, name, gfid, target: Bytes::copy_from_slice(target), uid, gid }, 0)
-            .map(|attr| self.replies.entry((caller, ticket), None, attr))
+            .map(|attr| self.replies.entry_at((caller, ticket), parent, given, attr))
     }
 
     fn link(&self, asker: Asker, ino: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
@@ -158,6 +158,7 @@ impl FileSystem for Edge {
     }
 
     fn rename(&self, asker: Asker, from: Name<'_>, to: Name<'_>, flags: u32) -> Res<()> {
+        self.lookups.renames.end(asker.pid);
         let caller = &asker.caller();
         let (parent, new_parent) = (self.dirs.dir_to_change(from.0)?, self.dirs.dir_to_change(to.0)?);
         let (name, new_name) = (Bytes::copy_from_slice(from.1), Bytes::copy_from_slice(to.1));

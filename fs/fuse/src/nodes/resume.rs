@@ -37,6 +37,7 @@ impl Nodes {
                     kind: None,
                     dir,
                     lookups,
+                    found: std::time::Instant::now(),
                     content,
                     place,
                     set_gid_group,
