@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 const INTERVAL_MAX: Duration = MARGIN;
 /// More than a handover from one mount to another causes.
 const CONFLICTS_MIN: u32 = 4;
-/// Requests that earn a lease. A recall and the requests after it cost about as much, and one system call makes fewer.
-const STREAK_MIN: u32 = 6;
+/// Requests in a row after which a lease is granted. A recall and the requests after it cost about as much, and one system call makes fewer.
+const REQUESTS_MIN: u32 = 6;
 /// Further directories count as not contended.
 const DIRS_MAX: usize = 16_384;
 
 /// A session's uses of a directory since another session's last conflicting one.
 #[derive(Debug, Default)]
-struct Streak {
+struct Sequence {
     session: u64,
     /// Their union.
     used: Rights,
@@ -33,7 +33,7 @@ struct Streak {
 struct History {
     conflicts: u32,
     last_conflict: Instant,
-    streaks: Vec<Streak>,
+    sequences: Vec<Sequence>,
 }
 
 impl History {
@@ -52,33 +52,33 @@ impl Contention {
         if let Some(history) = self.0.get_mut(&gfid).filter(|history| history.is_recent(now)) {
             (history.conflicts, history.last_conflict) = (history.conflicts.saturating_add(1), now);
         } else if self.0.len() < DIRS_MAX {
-            self.0.insert(gfid, History { conflicts: 1, last_conflict: now, streaks: Vec::new() });
+            self.0.insert(gfid, History { conflicts: 1, last_conflict: now, sequences: Vec::new() });
         }
     }
 
-    /// Ends the streaks that conflict with a use, and adds so many `requests` to the session's own.
+    /// Ends the sequences that conflict with a use, and adds so many `requests` to the session's own.
     pub fn note_use(&mut self, now: Instant, session: u64, gfid: Gfid, used: &Rights, requests: u32) {
         let Some(history) = self.0.get_mut(&gfid).filter(|history| history.is_recent(now)) else { return };
         let used = used.without(&Rights::exclusive(Parts::STABLE));
         if used.is_empty() {
             return;
         }
-        let conflicts = |streak: &mut Streak| streak.session != session && !streak.used.conflict(&used).is_empty();
-        if history.streaks.extract_if(.., conflicts).count() > 0 {
+        let conflicts = |sequence: &mut Sequence| sequence.session != session && !sequence.used.conflict(&used).is_empty();
+        if history.sequences.extract_if(.., conflicts).count() > 0 {
             history.last_conflict = now;
         }
-        let own = history.streaks.iter().position(|streak| streak.session == session);
-        let mut streak = own.map_or(Streak { session, ..Streak::default() }, |index| history.streaks.swap_remove(index));
-        streak.used.add(&used);
-        streak.requests = streak.requests.saturating_add(requests);
-        history.streaks.push(streak);
+        let own = history.sequences.iter().position(|sequence| sequence.session == session);
+        let mut sequence = own.map_or(Sequence { session, ..Sequence::default() }, |index| history.sequences.swap_remove(index));
+        sequence.used.add(&used);
+        sequence.requests = sequence.requests.saturating_add(requests);
+        history.sequences.push(sequence);
     }
 
     /// Whether the session is to get only the stable parts of the object.
-    pub fn withholds(&self, now: Instant, session: u64, gfid: Gfid) -> bool {
-        let has_earned = |streak: &Streak| streak.session == session && streak.requests >= STREAK_MIN;
+    pub fn limits_lease(&self, now: Instant, session: u64, gfid: Gfid) -> bool {
+        let qualifies = |sequence: &Sequence| sequence.session == session && sequence.requests >= REQUESTS_MIN;
         let contended = self.0.get(&gfid).filter(|history| history.is_recent(now) && history.conflicts >= CONFLICTS_MIN);
-        contended.is_some_and(|history| !history.streaks.iter().any(has_earned))
+        contended.is_some_and(|history| !history.sequences.iter().any(qualifies))
     }
 
     /// Forgets the directories whose conflicts have ended.

@@ -213,7 +213,7 @@ impl LeaseTable {
     pub fn is_in_demand(&self, now: Instant, session: u64, gfid: Gfid) -> bool {
         let readers = || self.registry.members_of(gfid.bucket()).iter().filter(|member| member.extent != Extent::Listed).count();
         let mut others = self.registry.leases_on(gfid).iter().filter(|lease| lease.session != session);
-        self.contention.withholds(now, session, gfid)
+        self.contention.limits_lease(now, session, gfid)
             || self.registry.object(gfid).map_or_else(readers, |object| object.leases.len()) > GUESS_HOLDERS_MAX
             || others.any(|lease| self.registry.last_write(lease.session, gfid).is_some_and(|used| now < used + LEASE))
     }
@@ -408,7 +408,7 @@ impl LeaseTable {
         }
         let has_room = own.is_some() || self.registry.object_leases < OBJECT_LEASES_MAX;
         let mut rights = policy::grant(&offer.used, &others);
-        if self.contention.withholds(now, session, gfid) {
+        if self.contention.limits_lease(now, session, gfid) {
             rights = Rights::read(rights.read.within(&Parts::STABLE));
         }
         if rights.is_empty() {
