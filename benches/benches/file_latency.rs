@@ -1,4 +1,4 @@
-//! The latency of create, write, read and fsync on a brick's store, and through a FUSE mount of two copies. Criterion tracks the means, and
+//! The latency of single operations on a brick's store, and through a FUSE mount of two copies. Criterion tracks the means, and
 //! HDR histograms the percentiles. It needs root.
 
 use brickraft_brick::store::{BrickMeta, BrickStore, DataDone, DataOp, DirStore, OpCtx};
@@ -27,7 +27,23 @@ enum Operation {
     Write,
     Read,
     Fsync,
+    MkDir,
+    RmDir,
+    Rename,
+    Unlink,
 }
+
+/// Each with its name, and what has to precede it.
+const OPERATIONS: [(&str, Operation, Option<Operation>); 8] = [
+    ("read", Operation::Read, None),
+    ("write", Operation::Write, None),
+    ("fsync", Operation::Fsync, Some(Operation::Write)),
+    ("create", Operation::Create, None),
+    ("rename", Operation::Rename, Some(Operation::Create)),
+    ("unlink", Operation::Unlink, Some(Operation::Create)),
+    ("mkdir", Operation::MkDir, None),
+    ("rmdir", Operation::RmDir, Some(Operation::MkDir)),
+];
 
 trait Subject {
     /// Does an operation for the `number`th time, and returns how long it took.
@@ -51,7 +67,11 @@ impl Brick {
 
     fn create(&mut self, gfid: Gfid) {
         let create = Fop::Create { parent: Gfid::ROOT, name: gfid.to_string().into(), gfid, mode: 0o644, uid: 0, gid: 0, open: false };
-        self.0.apply(&create, &OpCtx { time: TimeSpec::default() }).expect("create");
+        self.apply(&create);
+    }
+
+    fn apply(&mut self, fop: &Fop) {
+        self.0.apply(fop, &OpCtx { time: TimeSpec::default() }).expect("change a name");
     }
 
     fn complete(&mut self, op: DataOp) {
@@ -68,9 +88,16 @@ impl Brick {
 
 impl Subject for Brick {
     fn run(&mut self, operation: Operation, number: u64) -> Duration {
-        let (began, gfid, offset) = (Instant::now(), FILE, offset(number));
+        let (parent, new) = (Gfid::ROOT, Gfid((u128::from(number) | 1 << 64).to_be_bytes()));
+        let (name, began, gfid, offset) = (|| Bytes::from(new.to_string()), Instant::now(), FILE, offset(number));
         match operation {
-            Operation::Create => self.create(Gfid((u128::from(number) | 1 << 64).to_be_bytes())),
+            Operation::Create => self.create(new),
+            Operation::MkDir => self.apply(&Fop::MkDir { parent, name: name(), gfid: new, mode: 0o755, uid: 0, gid: 0 }),
+            Operation::RmDir => self.apply(&Fop::RmDir { parent, name: name() }),
+            Operation::Rename => {
+                self.apply(&Fop::Rename { parent, name: name(), new_parent: parent, new_name: format!("{new}~").into(), flags: 0 })
+            }
+            Operation::Unlink => self.apply(&Fop::Unlink { parent, name: name() }),
             Operation::Write => self.complete(DataOp::Write { gfid, offset, data: Bytes::from_static(BLOCK), time: TimeSpec::default() }),
             Operation::Read => self.complete(DataOp::Read { gfid, offset, len: BLOCK.len() as u32 }),
             Operation::Fsync => self.complete(DataOp::Fsync { gfid, data_only: false }),
@@ -103,6 +130,7 @@ impl Mount {
         let output = BufReader::new(dev.0.stdout.as_mut().expect("piped"));
         assert!(output.lines().map_while(Result::ok).any(|line| line.starts_with("ready")), "brickraft dev did not start");
         let dir = dir.join("mnt");
+        std::fs::create_dir(dir.join("moved")).expect("mkdir");
         let file = File::create_new(dir.join("file")).expect("create");
         fadvise(&file, 0, None, Advice::Random).expect("turn read-ahead off");
         Box::new(Self { file, dir, _dev: dev })
@@ -114,9 +142,13 @@ impl Subject for Mount {
         if matches!(operation, Operation::Read) {
             fadvise(&self.file, 0, None, Advice::DontNeed).expect("drop the cached pages");
         }
-        let began = Instant::now();
+        let (path, began) = (self.dir.join(number.to_string()), Instant::now());
         match operation {
-            Operation::Create => File::create_new(self.dir.join(number.to_string())).map(drop),
+            Operation::Create => File::create_new(path).map(drop),
+            Operation::MkDir => std::fs::create_dir(path),
+            Operation::RmDir => std::fs::remove_dir(path),
+            Operation::Rename => std::fs::rename(path, self.dir.join(format!("moved/{number}"))),
+            Operation::Unlink => std::fs::remove_file(path),
             Operation::Write => self.file.write_all_at(BLOCK, offset(number)),
             Operation::Read => self.file.read_exact_at(&mut [0; BLOCK.len()], offset(number)),
             Operation::Fsync => self.file.sync_all(),
@@ -136,15 +168,13 @@ fn measure(criterion: &mut Criterion, path: &str, open: fn(&Path) -> Box<dyn Sub
         (0..BLOCKS).for_each(|number| _ = subject.run(Operation::Write, number));
         subject
     };
-    for (name, operation) in
-        [("read", Operation::Read), ("write", Operation::Write), ("fsync", Operation::Fsync), ("create", Operation::Create)]
-    {
+    for (name, operation, preparation) in OPERATIONS {
         let mut histogram = Histogram::<u64>::new(3).expect("three digits");
         criterion.bench_function(&format!("{path}/{name}"), |bencher| {
             let subject = subject.get_or_insert_with(filled);
             let mut once = |number| {
-                if matches!(operation, Operation::Fsync) {
-                    subject.run(Operation::Write, number);
+                if let Some(preparation) = preparation {
+                    subject.run(preparation, number);
                 }
                 let took = subject.run(operation, number);
                 histogram += took.as_nanos() as u64;
