@@ -102,6 +102,11 @@ pub fn forget_relinked(cx: &mut Cx, applied: &Fop) {
     }
 }
 
+/// A full disk is no damage. `status` reports it by the free space.
+fn note_failure(cx: &mut Cx, error: Errno, what: String) {
+    if is_out_of_space(error) { tracing::warn!(brick = cx.brick, "{what}") } else { cx.note_damage(what) }
+}
+
 /// An operation that the primary has begun and not yet answered.
 pub struct Flight {
     pub op: Op,
@@ -199,7 +204,7 @@ impl Flight {
             Ok(_) => {
                 self.forgive_missing_orphan(cx);
                 for (brick, e) in self.refusals().filter(|(brick, _)| health.evict(*brick)) {
-                    cx.note_damage(format!("brick {brick:016x} could not apply operation {seq}: {e}"));
+                    note_failure(cx, e, format!("brick {brick:016x} could not apply operation {seq}: {e}"));
                 }
                 (self.waiting().next().is_none() || Mutation::AckBeforeSecondary.is_on()).then_some(Outcome::Applied)
             }
@@ -213,7 +218,7 @@ impl Flight {
                     self.local = Some(Ok(written));
                     return Some(Outcome::ShortWrite);
                 }
-                cx.note_damage(format!("operation {seq} failed on this brick ({e}) but succeeded on bricks {good:016x?}"));
+                note_failure(cx, *e, format!("operation {seq} failed on this brick ({e}) but succeeded on bricks {good:016x?}"));
                 health.step_down(good);
                 None
             }
