@@ -2,7 +2,7 @@
 
 use crate::error::{Result, ensure, retry_stale, stale_if_gone};
 use crate::permissions::{SET_GID, is_set_gid_program, may_access, may_create, may_link, may_remove};
-use crate::session::Session;
+use crate::session::{Session, attr_of};
 use crate::walk::{Follow, Location, checked_path, locate};
 use brickraft_driver::random;
 use brickraft_vocabulary::acl::WRITE;
@@ -69,6 +69,10 @@ pub(crate) fn remove(session: &Session, path: &Path, as_dir: bool) -> Result<()>
 }
 
 pub(crate) fn rename(session: &Session, from: &Path, to: &Path) -> Result<()> {
+    retry_stale(|| try_rename(session, from, to))
+}
+
+fn try_rename(session: &Session, from: &Path, to: &Path) -> Result<()> {
     let locate_both = || Ok::<_, Errno>((locate(session, from, Follow::Never)?, locate(session, to, Follow::Never)?));
     let (from, to) = locate_both()?;
     if from.dir().gfid == to.dir().gfid || from.existing()?.kind != FileKind::Dir {
@@ -79,6 +83,12 @@ pub(crate) fn rename(session: &Session, from: &Path, to: &Path) -> Result<()> {
     rename_located(session, &from, &to)
 }
 
+/// Another client may have made the same rename between the lookups of its two names.
+fn is_still_at(session: &Session, at: &Location, object: Gfid) -> Result<bool> {
+    let name = at.name.clone().ok_or(Errno::EBUSY)?;
+    Ok(attr_of(session.call(&Fop::Lookup { parent: at.dir().gfid, name }))?.gfid == object)
+}
+
 fn rename_located(session: &Session, from: &Location, to: &Location) -> Result<()> {
     ensure(from.name.is_some() && to.name.is_some(), Errno::EBUSY)?;
     let source = from.existing()?;
@@ -87,7 +97,7 @@ fn rename_located(session: &Session, from: &Location, to: &Location) -> Result<(
     ensure(!to.is_below(&source), Errno::EINVAL)?;
     match &to.object {
         Some(target) if from.is_below(target) => return Err(Errno::ENOTEMPTY),
-        Some(target) if target.gfid == source.gfid => return Ok(()),
+        Some(target) if target.gfid == source.gfid => return ensure(is_still_at(session, from, source.gfid)?, Errno::ESTALE),
         _ => {}
     }
     let (parent, name) = removable(session, from, is_dir)?;

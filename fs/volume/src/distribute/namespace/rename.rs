@@ -46,10 +46,15 @@ impl<V: Translator> Namespace<V> {
             self.router.check_same_project(caller, from.parent, to.parent)?;
             match (&target, flags) {
                 (_, 3..) => Err(Errno::EINVAL),
-                (Some(_), RENAME_NOREPLACE) => Err(Errno::EEXIST),
                 (None, RENAME_EXCHANGE) => Err(Errno::ENOENT),
-                // Two names of one file both stay (rename(2)).
-                (Some(target), _) if target.attr.gfid == source.attr.gfid => Ok(()),
+                // Two names of one file both stay (rename(2)). But another mount may have made this rename between the lookups.
+                (Some(target), _) if target.attr.gfid == source.attr.gfid => {
+                    if self.look(caller, from)?.attr.gfid != source.attr.gfid {
+                        return Err(CHANGED);
+                    }
+                    if flags == RENAME_NOREPLACE { Err(Errno::EEXIST) } else { Ok(()) }
+                }
+                (Some(_), RENAME_NOREPLACE) => Err(Errno::EEXIST),
                 (Some(target), 0) if target.is_dir() && !source.is_dir() => Err(Errno::EISDIR),
                 (Some(target), 0) if source.is_dir() && !target.is_dir() => {
                     self.pointers.check_outside(caller, source.attr.gfid, to.parent, UNCACHED).and(Err(Errno::ENOTDIR))

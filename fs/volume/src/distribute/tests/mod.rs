@@ -4,6 +4,7 @@ mod check;
 mod cut;
 pub(crate) mod groups;
 pub(crate) mod model;
+mod races;
 mod relabel;
 mod requests;
 pub(crate) mod tree;
