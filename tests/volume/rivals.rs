@@ -48,6 +48,24 @@ fn one_mount_wins_a_rename() {
 }
 
 #[test]
+fn mounts_replace_one_file_beside_a_reader_of_their_directory_without_an_error() {
+    let lab = Lab::with_volume();
+    let mounts: Vec<_> = lab.hosts.iter().map(|host| host.mount("h1,h2,h3", "rep", "mnt")).collect();
+    let publish = |(number, mount): (usize, &Path)| {
+        let own = mount.join(format!("own{number}"));
+        (0..25).try_for_each(|_| fs::write(&own, "new").and_then(|()| fs::rename(&own, mount.join("shared"))))
+    };
+    std::thread::scope(|scope| {
+        let writers: Vec<_> =
+            mounts.iter().cycle().take(6).enumerate().map(|(n, mount)| scope.spawn(move || publish((n, mount)))).collect();
+        while !writers.iter().all(std::thread::ScopedJoinHandle::is_finished) {
+            mounts.iter().for_each(|mount| fs::read_dir(mount).expect("list").for_each(drop));
+        }
+        writers.into_iter().for_each(|writer| writer.join().expect("a writer").expect("replace"));
+    });
+}
+
+#[test]
 fn the_primary_role_does_not_return_while_its_group_waits_for_a_dead_mount() {
     let mut lab = Lab::with_cluster();
     start(&lab);

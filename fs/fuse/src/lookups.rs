@@ -45,10 +45,9 @@ impl Lookups {
             _ => {
                 let parent = parent?;
                 let fop = Fop::Lookup { parent, name: Bytes::copy_from_slice(name) };
-                self.retries
-                    .look_up(caller, || backend.call_attr(caller, &fop))
-                    .inspect_err(|e| _ = (*e == Errno::ENOENT).then(|| self.renames.end(asker.pid)))
-                    .and_then(|attr| self.renames.check(backend, nodes, caller, (parent, name), &attr).map(|()| attr))
+                let found = self.retries.look_up(caller, || backend.call_attr(caller, &fop));
+                self.renames
+                    .check(backend, nodes, caller, (parent, name), found)
                     .map(|attr| replies.entry_at((caller, ticket), parent, name, attr))
                     .inspect(|entry| _ = self.failed.take(asker.pid, entry.ino))
                     .or_else(|e| self.keep_name(asker, parent, name, e))

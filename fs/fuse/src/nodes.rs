@@ -36,7 +36,7 @@ pub(super) struct Nodes {
 pub(super) const DEPTH_MAX: usize = 2048;
 
 /// A name in a directory.
-type Place = (Gfid, Bytes);
+pub(super) type Place = (Gfid, Bytes);
 
 /// Other ways to the live nodes.
 #[derive(Debug, Default)]
@@ -58,13 +58,13 @@ struct Node {
     /// Of a directory: its attributes as last seen.
     dir: Option<Box<Attr>>,
     lookups: u64,
-    /// When the last one was.
-    found: Instant,
     content: Content,
     /// Of a directory: where the kernel has it.
     place: Option<Place>,
     /// Of other objects: the name that they were last found under. It may be outdated.
     label: Option<Place>,
+    /// When a lookup last replaced that name.
+    relabelled: Option<Instant>,
     /// Its group, if it has the set-group-id bit.
     set_gid_group: Option<u32>,
     /// What the kernel has. `None` if that is uncertain: it was told different values, and may have discarded a reply or be using an older one.
@@ -115,7 +115,7 @@ impl Nodes {
         let count = |number| {
             let mut live = self.live.of(number);
             let node = live.entry(number).or_insert_with(|| Node::new(attr));
-            (node.lookups, node.found) = (node.lookups + 1, Instant::now());
+            node.lookups += 1;
             node.note(attr);
             resume::save(&self.journal, number, Some(node));
             INodeNo(number)
@@ -148,14 +148,20 @@ impl Nodes {
         if is_known(&self.index()) {
             return;
         }
+        if let Some(node) = self.live.of(ino.0).get_mut(&ino.0).filter(|node| node.label.as_ref().is_some_and(|old| *old != place)) {
+            node.relabelled = Some(Instant::now());
+        }
         if is_dir { self.index_mut().place(&self.live, ino.0, Some(place)) } else { self.index_mut().label(&self.live, ino.0, Some(place)) }
     }
 
-    /// If the kernel has an object, and has last found it under another name than this: that name if it is known, and when that was.
-    pub(super) fn other_name(&self, gfid: Gfid, (parent, name): (Gfid, &[u8])) -> Option<(Option<Place>, Instant)> {
-        let number = self.id_of(gfid)?.0;
-        let (known, found) = self.live.of(number).get(&number).map(|node| (node.name(), node.found))?;
-        known.as_ref().is_none_or(|known| (known.0, &known.1[..]) != (parent, name)).then_some((known, found))
+    /// Whether the kernel has last found an object under another name than this, or a file under two names within the time `recent`.
+    /// Any thread's lookup changes a file's label, but leaves the kernel's entry for the old name.
+    pub(super) fn may_have_other_name(&self, gfid: Gfid, (parent, name): (Gfid, &[u8]), recent: Duration) -> bool {
+        let Some(INodeNo(number)) = self.id_of(gfid) else { return false };
+        self.live.of(number).get(&number).is_some_and(|node| {
+            node.name().is_none_or(|known| (known.0, &known.1[..]) != (parent, name))
+                || node.relabelled.is_some_and(|at| at.elapsed() < recent)
+        })
     }
 
     /// Counts another lookup of the node that was last found under this name, and returns what is known of its attributes.
@@ -448,7 +454,7 @@ impl Node {
             kind: None,
             dir: None,
             lookups: 0,
-            found: Instant::now(),
+            relabelled: None,
             content: Content::default(),
             place: None,
             set_gid_group: None,

@@ -1,15 +1,16 @@
 //! Keeps the kernel from reporting success for a rename that another mount has won.
 //!
 //! The kernel looks up the source, and then the target. If another mount has made the same rename in between, both lead to one inode, and
-//! rename(2) returns 0 without a request. So a lookup for a rename fails with `ESTALE` if it finds an object that the kernel knows under a
-//! name that has gone. The kernel then repeats both lookups, once.
+//! rename(2) returns 0 without a request. The source may come from the kernel's cache, unseen. So a lookup for a rename fails with `ESTALE`
+//! if it finds an object that the kernel may have under another name. The kernel then tries once more, and asks for both names. That
+//! try fails only if it does lose such a race.
 
 use super::backend::Backend;
 use super::filesystem::Res;
 use super::kernel_stack::KernelStack;
-use super::nodes::Nodes;
+use super::nodes::{Nodes, Place};
 use super::retries::LASTS;
-use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid};
 use bytes::Bytes;
 use std::collections::HashMap;
@@ -19,11 +20,21 @@ use std::time::{Duration, Instant};
 /// A thread that has sent a request goes to sleep as soon as it gets a processor.
 const SLEEP_POLL: Duration = Duration::from_micros(50);
 /// Threads in their second try.
-const REFUSALS_MAX: usize = 4096;
+const TRIES_MAX: usize = 4096;
 
-/// The threads whose rename is in its second try, each with the time of the refusal.
+/// A rename that has been refused once.
+#[derive(Clone)]
+struct SecondTry {
+    refused: Instant,
+    /// Its first name, and the object that was found there.
+    source: Option<(Place, Gfid)>,
+    /// Its second name, once that has been revalidated.
+    target: Option<Place>,
+}
+
+/// The second tries, by thread.
 #[derive(Default)]
-pub(super) struct RacingRenames(Mutex<HashMap<u32, Instant>>);
+pub(super) struct RacingRenames(Mutex<HashMap<u32, SecondTry>>);
 
 fn stack_of(caller: &Caller) -> Res<KernelStack> {
     let began = Instant::now();
@@ -37,40 +48,58 @@ fn stack_of(caller: &Caller) -> Res<KernelStack> {
     Ok(KernelStack::default())
 }
 
-fn is_hard_link(backend: &Backend, caller: &Caller, (parent, name): (Gfid, Bytes), attr: &Attr) -> Res<bool> {
+fn has_name(backend: &Backend, caller: &Caller, (parent, name): Place, object: Gfid) -> Res<bool> {
     match backend.call_attr(caller, &Fop::Lookup { parent, name }) {
         Err(Errno::ENOENT | Errno::ESTALE) => Ok(false),
-        found => found.map(|found| found.gfid == attr.gfid),
+        found => found.map(|found| found.gfid == object),
     }
 }
 
 impl RacingRenames {
-    /// A lookup of `name` has found `attr`, which the kernel has not been told yet.
-    pub(super) fn check(&self, backend: &Backend, nodes: &Nodes, caller: &Caller, name: (Gfid, &[u8]), attr: &Attr) -> Res<()> {
-        let Some((outdated, found)) = nodes.other_name(attr.gfid, name) else { return Ok(()) };
-        let stack = stack_of(caller)?;
-        let has_links = attr.kind != FileKind::Dir && attr.nlink > 1;
-        if !stack.looks_up_for_rename() || (has_links && outdated.map_or(Ok(true), |old| is_hard_link(backend, caller, old, attr))?) {
-            return Ok(());
+    /// Returns the result of a lookup of this name, or `ESTALE`. The kernel has not been told it yet.
+    pub(super) fn check(&self, backend: &Backend, nodes: &Nodes, caller: &Caller, name: (Gfid, &[u8]), found: Res<Attr>) -> Res<Attr> {
+        let thread = caller.thread();
+        let second_try = self.tries().get(&thread).filter(|try_| try_.refused.elapsed() < LASTS).cloned();
+        let is_suspect = found.as_ref().is_ok_and(|attr| nodes.may_have_other_name(attr.gfid, name, LASTS));
+        if (second_try.is_none() && !is_suspect) || found == Err(ELSEWHERE) {
+            return found;
         }
-        let mut refusals = self.refusals();
-        refusals.retain(|_, time| time.elapsed() < LASTS);
-        // The second try asks for both names. An object that it has not found yet is not its source.
-        if refusals.get(&caller.thread()).is_some_and(|refused| found < *refused) {
-            return Ok(());
+        let (stack, place) = (stack_of(caller)?, (name.0, Bytes::copy_from_slice(name.1)));
+        if !stack.looks_up_for_rename() {
+            return found;
         }
-        if !stack.revalidates() && refusals.len() < REFUSALS_MAX {
-            refusals.insert(caller.thread(), Instant::now());
+        // The kernel may end a try without a request, as with EEXIST. Only the target's own lookup can follow its revalidation.
+        let goes_on = |try_: &SecondTry| try_.target.as_ref().is_none_or(|target| *target == place && !stack.revalidates());
+        let (next, is_refused) = match second_try.filter(goes_on) {
+            None => {
+                let is_repeated = is_suspect && !stack.revalidates();
+                (is_repeated.then(|| SecondTry { refused: Instant::now(), source: None, target: None }), is_suspect)
+            }
+            Some(try_) => match (try_.source.clone().filter(|(source, _)| *source != place), &found) {
+                (None, Ok(attr)) => (Some(SecondTry { source: Some((place, attr.gfid)), ..try_ }), false),
+                (None, Err(_)) => (stack.revalidates().then_some(try_), false),
+                (Some((source, object)), _) => {
+                    let same = found.as_ref().ok().filter(|attr| attr.gfid == object);
+                    let has_links = same.is_some_and(|attr| attr.kind != FileKind::Dir && attr.nlink > 1);
+                    let has_moved = same.is_some() && !(has_links && has_name(backend, caller, source, object)?);
+                    (stack.revalidates().then_some(SecondTry { target: Some(place), ..try_ }), has_moved)
+                }
+            },
+        };
+        let mut tries = self.tries();
+        tries.retain(|other, try_| *other != thread && try_.refused.elapsed() < LASTS);
+        if tries.len() < TRIES_MAX {
+            tries.extend(next.map(|next| (thread, next)));
         }
-        Err(Errno::ESTALE)
+        if is_refused { Err(Errno::ESTALE) } else { found }
     }
 
-    /// The thread's rename needs no further lookup: a name is missing, or the request has come.
+    /// The kernel has sent the thread's rename.
     pub(super) fn end(&self, thread: u32) {
-        self.refusals().remove(&thread);
+        self.tries().remove(&thread);
     }
 
-    fn refusals(&self) -> MutexGuard<'_, HashMap<u32, Instant>> {
+    fn tries(&self) -> MutexGuard<'_, HashMap<u32, SecondTry>> {
         self.0.lock().expect("no panic holds it")
     }
 }

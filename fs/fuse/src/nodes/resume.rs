@@ -37,7 +37,7 @@ impl Nodes {
                     kind: None,
                     dir,
                     lookups,
-                    found: std::time::Instant::now(),
+                    relabelled: None,
                     content,
                     place,
                     set_gid_group,
