@@ -423,7 +423,7 @@ impl BrickServer {
 
     /// Starts to make `to` the primary while this brick stays in sync; false if the group is not ready for that.
     pub fn transfer_primary(&self, to: BrickId) -> bool {
-        // The next primary would begin its wait for a dead mount anew.
+        // A transfer would prolong the wait for a dead mount, and that for its locks.
         let awaits_mounts = self.roster.has_absentees();
         !awaits_mounts && self.core(|core| core.transfer_primary(to)) == Some(true) && self.deliver(ReplicaEvent::Timer)
     }

@@ -3,7 +3,7 @@
 use super::conflicts::{Mark, Watched};
 use super::heartbeats::HeartbeatTable;
 use super::revocations::Revocations;
-use super::store::{SessionStore, WriteQueue, member_prefix};
+use super::store::{BATCH_RECORDS_MAX, SessionStore, WriteQueue, member_prefix};
 use brickraft_driver::mutation::LeaseMutation;
 use brickraft_driver::random;
 use brickraft_vocabulary::fop::Bucket;
@@ -21,11 +21,18 @@ const MEMBERS_MAX: usize = 16_384;
 /// A session with more leases is revoked by their buckets.
 const WATCHED_OBJECTS_MAX: usize = 8192;
 
+/// An absence is recorded from this length on, when living mounts have returned, and then at each further step.
+const ABSENCE_MIN: Duration = Duration::from_secs(2);
+const ABSENCE_STEP: Duration = Duration::from_millis(500);
+
 /// What the next primary must know of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     timeout: SessionTimeout,
     scope: WriteScope,
+    /// How long new primaries have waited for it in vain, so that failovers in a row do not begin that wait anew. It is zero again
+    /// before the next grant.
+    absence: Duration,
 }
 
 /// All that a grant depends on. When any of it changes, heartbeats no longer extend the grant.
@@ -63,12 +70,30 @@ struct Member {
     is_active: bool,
     /// When it was last heard, plus the time since in which the brick could not take renewals.
     silent_since: Instant,
+    /// Its absence at earlier primaries, until it reports.
+    earlier_absence: Duration,
 }
 
 impl Member {
     fn new(record: Record, serial: u64, now: Instant) -> Self {
         let lease = record.timeout.lease() + MARGIN;
-        Self { record, serial, durable: None, id: random(), heard: now, lease, terms: None, is_active: false, silent_since: now }
+        let earlier_absence = record.absence;
+        Self {
+            record,
+            serial,
+            durable: None,
+            id: random(),
+            heard: now,
+            lease,
+            terms: None,
+            is_active: false,
+            silent_since: now,
+            earlier_absence,
+        }
+    }
+
+    fn silence(&self, now: Instant) -> Duration {
+        self.earlier_absence + now.saturating_duration_since(self.heard.max(self.silent_since))
     }
 }
 
@@ -109,7 +134,7 @@ impl Roster {
     /// Enrols the sessions that were active when the volume was upgraded, each with whether it may have the exclusive lease.
     pub fn adopt(&mut self, now: Instant, table: &mut LeaseTable, sessions: &[(u64, bool)], timeout: SessionTimeout) {
         for &(session, is_exclusive) in sessions {
-            let record = Record { timeout, scope: WriteScope::Group };
+            let record = Record { timeout, scope: WriteScope::Group, ..Record::default() };
             let serial = self.queue.put(self.key(session), &record);
             self.members.insert(session, Member { is_active: true, ..Member::new(record, serial, now) });
             self.unlisted.extend(is_exclusive.then_some((session, Unlisted::Recalled)));
@@ -158,7 +183,7 @@ impl Roster {
             }
             self.revocations.remove(&mut self.queue, own);
         }
-        let mut record = Record { timeout: terms.timeout, scope: WriteScope::default() };
+        let mut record = Record { timeout: terms.timeout, ..Record::default() };
         record.scope.add(&request.scope);
         let has_room = self.members.len() < MEMBERS_MAX;
         let Some(member) = self.members.get_mut(&session) else {
@@ -172,7 +197,7 @@ impl Roster {
             && self.unlisted.remove(&session).is_some()
         {
             self.cached.extend((!report.cached.is_zero()).then(|| (session, now + report.cached.min(ALONE) + 2 * MARGIN)));
-            (member.heard, member.is_active) = (now, true);
+            (member.heard, member.is_active, member.earlier_absence) = (now, true, Duration::ZERO);
             table.inherit(now, session, &report.unconfirmed);
         }
         if record == member.record || member.serial > self.queue.committed {
@@ -207,7 +232,8 @@ impl Roster {
         }
         let is_saved = member.serial <= self.queue.committed;
         let record = if is_saved { Some(member.record.clone()) } else { member.durable.clone() };
-        let Some(Record { timeout, scope }) = record.filter(|_| !table.is_stalled(now, session, terms.timeout.duration())) else {
+        let record = record.filter(|record| record.absence.is_zero());
+        let Some(Record { timeout, scope, .. }) = record.filter(|_| !table.is_stalled(now, session, terms.timeout.duration())) else {
             return SessionReply::Later;
         };
         // The mount may miss this reply, and rely on a longer lease from before a change of the option.
@@ -306,15 +332,30 @@ impl Roster {
                 table.set_liveness(now, session, Liveness::Lapsed { may_have_changes: !member.record.scope.is_empty() });
                 review.has_lapses = true;
             }
-            expired
-                .extend((has_lapsed && now >= member.heard.max(member.silent_since) + member.record.timeout.expiry()).then_some(session));
+            expired.extend((has_lapsed && member.silence(now) >= member.record.timeout.expiry()).then_some(session));
         }
         review.must_renew.iter().for_each(|session| self.stop_extending(*session));
         review.has_lapses |= !expired.is_empty();
         expired.into_iter().for_each(|session| self.expire(now, table, session));
+        self.record_absences(now);
         self.cached.retain(|_, until| now < *until);
         self.revocations.stop_tracking_old(&mut self.queue);
         review
+    }
+
+    /// It writes one batch at most, and none to a store that is behind.
+    fn record_absences(&mut self, now: Instant) {
+        let is_due = |member: &Member| member.silence(now) >= ABSENCE_MIN.max(member.record.absence + ABSENCE_STEP);
+        let absent =
+            self.unlisted.iter().filter(|(session, held)| **held == Unlisted::Inherited && self.members.get(session).is_some_and(is_due));
+        let room = if self.queue.last() == self.queue.committed { BATCH_RECORDS_MAX } else { 0 };
+        for session in absent.map(|(session, _)| *session).take(room).collect::<Vec<_>>() {
+            let key = self.key(session);
+            self.members.entry(session).and_modify(|member| {
+                (member.record.absence, member.durable) = (member.silence(now), None);
+                member.serial = self.queue.put(key, &member.record);
+            });
+        }
     }
 
     fn expire(&mut self, now: Instant, table: &mut LeaseTable, session: u64) {
@@ -336,3 +377,6 @@ impl Roster {
         self.remove(now, table, session);
     }
 }
+
+#[cfg(test)]
+mod tests;
