@@ -25,7 +25,7 @@ impl SessionStore for NoStore {
     }
 
     fn buckets(&self) -> Vec<RangeInclusive<u16>> {
-        vec![0..=u16::MAX]
+        vec![0..=9, 20..=29]
     }
 
     fn report(&self, _: u64, _: &str, _: IncidentKind, _: &str) {}
