@@ -117,12 +117,20 @@ fn concurrent_readers_use_both_copies_and_see_no_old_data() {
 #[test]
 fn one_of_several_mounts_reads_from_both_copies() {
     const FILES: usize = 40;
+    // The kernel asks for such a file in one request.
+    const SIZE: usize = 512 << 10;
     let lab = Lab::with_volume();
     let [writer, reader] = ["mnt", "mnt2"].map(|on| lab.hosts[2].mount("h1,h2", "rep", on));
-    (0..FILES).for_each(|n| fs::write(writer.join(n.to_string()), vec![n as u8; BYTES / 2]).expect("write"));
-    (0..FILES).for_each(|n| assert!(fs::read(reader.join(n.to_string())).expect("read") == vec![n as u8; BYTES / 2]));
-    let served = [0, 1].map(|host| counted(&lab.hosts[host], "brickraft_brick_read_bytes_total", &[]));
-    assert!(served.iter().all(|bytes| *bytes > 0.0), "{served:?}");
+    let served = || [0, 1].map(|host| counted(&lab.hosts[host], "brickraft_brick_read_bytes_total", &[]));
+    let mut rounds = 0..;
+    // A mount that has no lease yet reads from the primary.
+    wait_for("each copy serves a quarter", HEAL, || {
+        let (round, before) = (rounds.next()?, served());
+        let name = |n| format!("{round}.{n}");
+        (0..FILES).for_each(|n| fs::write(writer.join(name(n)), vec![n as u8; SIZE]).expect("write"));
+        (0..FILES).for_each(|n| assert!(fs::read(reader.join(name(n))).expect("read") == vec![n as u8; SIZE]));
+        std::iter::zip(served(), before).all(|(after, before)| after - before >= (FILES * SIZE / 4) as f64).then_some(())
+    });
 }
 
 #[test]

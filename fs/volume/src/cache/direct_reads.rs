@@ -8,8 +8,8 @@
 //! The first read also chooses the file's copy: the one at which this mount has the fewest reads in flight. Among equal ones a group's
 //! only mount takes the primary, and several mounts choose differently, so that they use all copies. The file stays with its copy, so that only one disk
 //! reads ahead, unless it is striped.
-//! If the primary is busy, it is asked for a byte past the end of the file. That proves the same and updates
-//! the access time, but reads no data from its disk.
+//! If the copy is another, and the read is large or the primary busy, the primary is only asked for a byte past the end of the file. That
+//! proves the same and updates the access time, but reads no data from its disk.
 //!
 //! While other ranges are written, only the primary is read: it may have confirmed a write in a later epoch, without some secondary.
 //! When all writes are confirmed, the next read counts as a first read again.
@@ -168,7 +168,7 @@ impl<V: LeaseClient> Reader<V> {
         let is_vouched = || self.writeback.leased_state().is_some_and(|state| self.plan_read(&state, &sources, range).is_some());
         if (brick != sources.primary || is_chunk(gfid))
             && !is_vouched()
-            && let Some(size) = self.size_if_primary_is_busy(&sources, gfid)
+            && let Some(size) = self.size_to_probe(&sources, range)
         {
             self.in_flight((brick, gfid), || self.first_read(caller, &sources, brick, (gfid, size, 1)))?;
         }
@@ -181,10 +181,11 @@ impl<V: LeaseClient> Reader<V> {
         self.in_flight((sources.primary, gfid), || self.first_read(caller, &sources, brick, range))
     }
 
-    /// The file's size, if it is cached and an extra round trip may be faster than waiting for the primary's disk. A chunk's
-    /// first reads come several at once.
-    fn size_if_primary_is_busy(&self, sources: &ReadSources, gfid: Gfid) -> Option<u64> {
-        let state = self.writeback.leased_state().filter(|_| is_chunk(gfid) || self.load().other_reads_at(sources.primary, gfid) > 0)?;
+    /// The file's size, if it is cached and the primary is to be spared the data. A large read would wait a round trip for the file's open
+    /// anyway, and a chunk's first reads come several at once. Otherwise that pays only if the primary's disk is busy.
+    fn size_to_probe(&self, sources: &ReadSources, (gfid, _, len): Range) -> Option<u64> {
+        let pays = || len > WITH_OPEN_BYTES_MAX || is_chunk(gfid) || self.load().other_reads_at(sources.primary, gfid) > 0;
+        let state = self.writeback.leased_state().filter(|_| pays())?;
         state.cache().attr(gfid, Accuracy::Exact).map(|attr| attr.size)
     }
 
