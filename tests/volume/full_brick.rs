@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 /// Their names fill several blocks of a directory.
 const FILES: u8 = 250;
 
-fn renames_into_far_succeed(mkfs: &str) {
+fn renames_and_removals_succeed(mkfs: &str) {
     let dir = tempfile::tempdir().expect("make a directory");
     let disk = Unmount(dir.path().join("disk"));
     let script = r#"cd "$0"; truncate -s 300M image; $1 -q image; mount --mkdir -o loop image disk"#;
@@ -19,10 +19,17 @@ fn renames_into_far_succeed(mkfs: &str) {
     DirStore::create(&disk.0.join("brick"), BrickMeta::default()).expect("create the brick");
     let mut store = DirStore::open(&disk.0.join("brick")).expect("open the brick");
     assert!(store.intact());
-    let mut apply = |fop| store.apply(&fop, &OpCtx { time: TimeSpec::default() }).map(drop);
     let gfid = |number| Gfid::in_bucket(Gfid::ROOT.bucket(), [number; 14]);
+    let open = |number| Gfid::in_bucket(Gfid::ROOT.bucket(), std::array::from_fn(|at| if at == 0 { 0 } else { number }));
+    // A new primary takes all files for open.
+    (1..=FILES).for_each(|number| store.keep_orphan(open(number), true).expect("open"));
+    let mut apply = |fop| store.apply(&fop, &OpCtx { time: TimeSpec::default() }).map(drop);
     let create = |name: String, gfid| Fop::Create { parent: Gfid::ROOT, name: name.into(), gfid, mode: 0o644, uid: 0, gid: 0, open: false };
-    (1..=FILES).for_each(|number| apply(create(number.to_string(), gfid(number))).expect("create"));
+    for number in 1..=FILES {
+        apply(create(number.to_string(), gfid(number)))
+            .and_then(|()| apply(create(format!("open{number}"), open(number))))
+            .expect("create");
+    }
 
     let (filler, mut size) = (File::create(disk.0.join("filler")).expect("create"), 0);
     for len in [8 << 20, 64 << 10, 4096] {
@@ -38,17 +45,18 @@ fn renames_into_far_succeed(mkfs: &str) {
     for number in 1..=FILES {
         let (name, new_name) = (number.to_string().into(), format!("{}.{}", gfid(number), gfid(FILES + 1)).into());
         assert_eq!(apply(Fop::Rename { parent: Gfid::ROOT, name, new_parent: Gfid::FAR, new_name, flags: 0 }), Ok(()), "file {number}");
+        assert_eq!(apply(Fop::Unlink { parent: Gfid::ROOT, name: format!("open{number}").into() }), Ok(()), "open file {number}");
     }
 }
 
 #[test]
-fn a_full_ext4_finishes_renames_between_buckets() {
-    renames_into_far_succeed("mkfs.ext4 -b 4096 -m 0");
+fn a_full_ext4_finishes_renames_between_buckets_and_removes_open_files() {
+    renames_and_removals_succeed("mkfs.ext4 -b 4096 -m 0");
 }
 
 #[test]
-fn a_full_xfs_finishes_renames_between_buckets() {
-    renames_into_far_succeed("mkfs.xfs");
+fn a_full_xfs_finishes_renames_between_buckets_and_removes_open_files() {
+    renames_and_removals_succeed("mkfs.xfs");
 }
 
 #[test]

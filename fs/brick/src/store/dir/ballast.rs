@@ -1,7 +1,7 @@
-//! Disk space that a brick keeps for finishing renames between buckets.
+//! Disk space that a brick keeps for finishing renames between buckets, and for removing files that may be open.
 //!
 //! Such a rename locks its names until each group has applied it, and that takes new directory entries. If a full disk refused them, the
-//! names could be neither read nor removed.
+//! names could be neither read nor removed. An open file needs a new entry too, as an orphan, and a new primary takes all files for open.
 //!
 //! The space belongs to a nameless file, so it is not part of the brick's format, and is free once the brick is closed.
 
@@ -23,9 +23,21 @@ pub struct Ballast {
 }
 
 impl Ballast {
-    /// Whether `fop` may use the space.
-    pub fn covers(fop: &Fop) -> bool {
-        matches!(fop, Fop::Rename { parent, new_parent, .. } if [parent, new_parent].iter().any(|dir| matches!(**dir, Gfid::FAR | Gfid::INTENTS)))
+    /// Whether `fop` may use the space. Removals leave half of it, since one that fails locks nothing.
+    fn covers(&self, fop: &Fop) -> bool {
+        match fop {
+            Fop::Rename { parent, new_parent, .. } => [parent, new_parent].iter().any(|dir| matches!(**dir, Gfid::FAR | Gfid::INTENTS)),
+            Fop::Unlink { .. } | Fop::Leave { .. } => self.bytes > BYTES / 2,
+            _ => false,
+        }
+    }
+
+    /// Runs `fop`, and again with the space if the disk is full and that is allowed.
+    pub fn run<T>(&mut self, fop: &Fop, mut operation: impl FnMut() -> Res<T>) -> Res<T> {
+        match operation() {
+            Err(Errno::ENOSPC) if self.covers(fop) => self.lend(operation),
+            result => result,
+        }
     }
 
     /// Allocates what is missing, unless that would take the last space that users have freed.
@@ -39,7 +51,7 @@ impl Ballast {
     }
 
     /// Runs an operation that has failed with `ENOSPC` again while the space is free, and takes back what it leaves.
-    pub fn lend<T>(&mut self, operation: impl FnOnce() -> Res<T>) -> Res<T> {
+    fn lend<T>(&mut self, operation: impl FnOnce() -> Res<T>) -> Res<T> {
         let file = self.file.as_ref().filter(|_| self.bytes > 0).ok_or(Errno::ENOSPC)?;
         self.bytes = 0;
         // ext4 reuses freed blocks only after a commit of its journal.

@@ -378,14 +378,10 @@ impl BrickStore for DirStore {
             Fop::Point { .. } => creator.create(index, durability, fop, time, label).map(|_| Reply::Done),
             Fop::Link { gfid, parent, name } => create::link(index, durability, *gfid, (*parent, name), time).map(Reply::Attr),
             Fop::Unlink { parent, name } | Fop::RmDir { parent, name } | Fop::Leave { parent, name, .. } => {
-                remover.remove(index, durability, fop, (*parent, name), time).map(done)
+                ballast.run(fop, || remover.remove(index, durability, fop, (*parent, name), time)).map(done)
             }
             Fop::Rename { parent, name, new_parent, new_name, flags } => {
-                let mut rename = || remover.rename(index, durability, [(*parent, name), (*new_parent, new_name)], *flags, time);
-                match rename() {
-                    Err(Errno::ENOSPC) if ballast::Ballast::covers(fop) => ballast.lend(rename),
-                    result => result,
-                }
+                ballast.run(fop, || remover.rename(index, durability, [(*parent, name), (*new_parent, new_name)], *flags, time))
             }
             Fop::SetAttr { gfid, set } => attributes::set_attr(index, durability, *gfid, set, time).map(Reply::Attr),
             Fop::Fallocate { gfid, offset, len, mode } => {
