@@ -9,18 +9,15 @@ use super::backend::Backend;
 use super::filesystem::Res;
 use super::kernel_stack::KernelStack;
 use super::nodes::{Nodes, Place};
-use super::retries::LASTS;
+use super::retries::{LASTS, THREADS_MAX};
+use super::sharded::Sharded;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid};
 use bytes::Bytes;
-use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A thread that has sent a request goes to sleep as soon as it gets a processor.
 const SLEEP_POLL: Duration = Duration::from_micros(50);
-/// Threads in their second try.
-const TRIES_MAX: usize = 4096;
 
 /// A rename that has been refused once.
 #[derive(Clone)]
@@ -34,7 +31,7 @@ struct SecondTry {
 
 /// The second tries, by thread.
 #[derive(Default)]
-pub(super) struct RacingRenames(Mutex<HashMap<u32, SecondTry>>);
+pub(super) struct RacingRenames(Sharded<SecondTry>);
 
 fn stack_of(caller: &Caller) -> Res<KernelStack> {
     let began = Instant::now();
@@ -58,8 +55,8 @@ fn has_name(backend: &Backend, caller: &Caller, (parent, name): Place, object: G
 impl RacingRenames {
     /// Returns the result of a lookup of this name, or `ESTALE`. The kernel has not been told it yet.
     pub(super) fn check(&self, backend: &Backend, nodes: &Nodes, caller: &Caller, name: (Gfid, &[u8]), found: Res<Attr>) -> Res<Attr> {
-        let thread = caller.thread();
-        let second_try = self.tries().get(&thread).filter(|try_| try_.refused.elapsed() < LASTS).cloned();
+        let thread = caller.thread().into();
+        let second_try = self.0.of(thread).get(&thread).filter(|try_| try_.refused.elapsed() < LASTS).cloned();
         let is_suspect = found.as_ref().is_ok_and(|attr| nodes.may_have_other_name(attr.gfid, name, LASTS));
         if (second_try.is_none() && !is_suspect) || found == Err(ELSEWHERE) {
             return found;
@@ -86,9 +83,9 @@ impl RacingRenames {
                 }
             },
         };
-        let mut tries = self.tries();
+        let mut tries = self.0.of(thread);
         tries.retain(|other, try_| *other != thread && try_.refused.elapsed() < LASTS);
-        if tries.len() < TRIES_MAX {
+        if tries.len() < THREADS_MAX {
             tries.extend(next.map(|next| (thread, next)));
         }
         if is_refused { Err(Errno::ESTALE) } else { found }
@@ -96,10 +93,6 @@ impl RacingRenames {
 
     /// The kernel has sent the thread's rename.
     pub(super) fn end(&self, thread: u32) {
-        self.tries().remove(&thread);
-    }
-
-    fn tries(&self) -> MutexGuard<'_, HashMap<u32, SecondTry>> {
-        self.0.lock().expect("no panic holds it")
+        self.0.of(thread.into()).remove(&thread.into());
     }
 }

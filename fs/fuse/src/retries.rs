@@ -2,6 +2,7 @@
 //! but only once; so what it finds then is held open at the servers for a moment, and stays even if it is replaced again.
 //! The servers keep only regular files, so the text of a symbolic link is remembered here instead.
 
+use super::sharded::Sharded;
 use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::translator::Translator;
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use rustix::fs::OFlags;
 use std::collections::HashMap;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 /// A second try is over by then.
@@ -18,14 +19,16 @@ pub(super) const LASTS: Duration = Duration::from_secs(2);
 const FINDS_MAX: u32 = 8;
 /// How often a name is looked up whose file is gone before it can be held.
 const LOOKS_MAX: usize = 256;
-/// Threads in their second try, and files that are held.
+/// Threads in their second try, in each part of a [`Sharded`] table.
+pub(super) const THREADS_MAX: usize = 256;
+/// Files that are held.
 const HELD_MAX: usize = 4096;
 
 /// See the module's text.
 pub(super) struct Retries {
     volume: Arc<dyn Translator>,
     /// Until when each thread may be in its second try, and how many files it may find yet.
-    threads: Mutex<HashMap<u32, (Instant, u32)>>,
+    threads: Sharded<(Instant, u32)>,
     /// The texts of the links that they have found, and until when they are needed.
     links: Mutex<HashMap<Gfid, (Instant, Bytes)>>,
     /// Who closes files when their time has come.
@@ -34,26 +37,22 @@ pub(super) struct Retries {
 
 impl Retries {
     pub(super) fn new(volume: Arc<dyn Translator>) -> Self {
-        Self { volume, threads: Mutex::default(), links: Mutex::default(), closer: OnceLock::new() }
-    }
-
-    fn threads(&self) -> MutexGuard<'_, HashMap<u32, (Instant, u32)>> {
-        self.threads.lock().expect("no panic holds it")
+        Self { volume, threads: Sharded::default(), links: Mutex::default(), closer: OnceLock::new() }
     }
 
     /// `thread` is told `ESTALE`.
     pub(super) fn expect(&self, thread: u32) {
-        let (mut threads, now) = (self.threads(), Instant::now());
+        let (mut threads, now) = (self.threads.of(thread.into()), Instant::now());
         threads.retain(|_, (until, _)| now < *until);
-        if threads.len() < HELD_MAX {
-            threads.insert(thread, (now + LASTS, FINDS_MAX));
+        if threads.len() < THREADS_MAX {
+            threads.insert(thread.into(), (now + LASTS, FINDS_MAX));
         }
     }
 
     /// Looks a name up for `caller`.
     pub(super) fn look_up(&self, caller: &Caller, look: impl Fn() -> Result<Attr, Errno>) -> Result<Attr, Errno> {
-        let thread = caller.thread();
-        if !self.threads().get(&thread).is_some_and(|(until, finds)| *finds > 0 && Instant::now() < *until) {
+        let thread = caller.thread().into();
+        if !self.threads.of(thread).get(&thread).is_some_and(|(until, finds)| *finds > 0 && Instant::now() < *until) {
             return look();
         }
         caller.waits()?;
@@ -64,7 +63,7 @@ impl Retries {
             }
             let kept = if found.kind == FileKind::Symlink { self.keep_link(caller, found.gfid) } else { self.hold(caller, found.gfid) };
             if kept != Err(Errno::ENOENT) {
-                self.threads().entry(thread).and_modify(|try_| *try_ = (Instant::now() + LASTS, try_.1.saturating_sub(1)));
+                self.threads.of(thread).entry(thread).and_modify(|try_| *try_ = (Instant::now() + LASTS, try_.1.saturating_sub(1)));
                 return Ok(found);
             }
         }

@@ -1,4 +1,4 @@
-//! A table by node id or handle, in parts with a lock each, so that requests about different files do not contend.
+//! A table by node id, handle or thread, in parts with a lock each, so that requests about different files, or of different threads, do not contend.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
