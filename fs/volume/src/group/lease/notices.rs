@@ -75,6 +75,14 @@ impl Client {
         self.session.is_idle() && self.locks.is_empty()
     }
 
+    /// Keeps the view fresh while the group has requests, open files or locks. Answers from the cache depend only on leases, which are
+    /// recalled before their bucket moves.
+    fn note_activity_unless_quiet(&self) {
+        if !(self.session.is_quiet() && self.locks.is_empty()) {
+            self.view.note_activity();
+        }
+    }
+
     /// Gives up on an idle group that was removed from the volume. A new group with its number starts another listener.
     fn stop_if_removed(&self) -> bool {
         let mut listener = self.listener();
@@ -204,13 +212,12 @@ fn serve(here: &impl Fn() -> Option<Arc<Client>>, route: &Route, notices: &mut d
         let is_quiet = said.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::TimedOut);
         patience = if is_quiet { NOTICE } else { SILENCE_MAX };
         if is_quiet && driver::since(alive) < SILENCE_MAX && client.view.life() == route.life() {
-            client.view.note_activity();
+            client.note_activity_unless_quiet();
             continue;
         }
         let answer = said.map(|head| client.notice(&head));
-        if !client.is_idle() {
-            client.view.note_activity();
-        } else if answer.as_ref().is_ok_and(Vec::is_empty) && client.suspend(route) {
+        client.note_activity_unless_quiet();
+        if client.is_idle() && answer.as_ref().is_ok_and(Vec::is_empty) && client.suspend(route) {
             let _ = notices.answer(IDLE);
             return None;
         }

@@ -40,8 +40,10 @@ struct State {
     /// The last sign that the group serves: an outcome, or a notice while no attempt is failing.
     alive: Option<Instant>,
     failed: Option<Instant>,
-    /// The last operation that [`Session::is_idle`] has seen, and since when.
+    /// The last operation that [`Session::is_quiet`] has seen, and since when.
     quiet: Option<(u64, Instant)>,
+    /// When [`Session::is_idle`] has last found that the cache was used.
+    used: Option<Instant>,
     journaled: resume::Journaled,
 }
 
@@ -117,11 +119,17 @@ impl Session {
     }
 
     /// Whether nothing is open, and no operation has begun for [`IDLE_AFTER`]. It has to be asked regularly.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(crate) fn is_quiet(&self) -> bool {
         let state = &mut *self.state.lock().expect("no panic holds it");
-        let was_used = self.was_used.swap(false, Ordering::Relaxed);
-        state.quiet.take_if(|(op, _)| was_used || *op != state.last_op || !state.under_way.is_empty() || !state.open.is_empty());
+        state.quiet.take_if(|(op, _)| *op != state.last_op || !state.under_way.is_empty() || !state.open.is_empty());
         driver::since(state.quiet.get_or_insert((state.last_op, driver::now())).1) >= IDLE_AFTER
+    }
+
+    /// The same, and the cache has not answered for as long.
+    pub(crate) fn is_idle(&self) -> bool {
+        let (is_quiet, mut state) = (self.is_quiet(), self.state.lock().expect("no panic holds it"));
+        state.used = self.was_used.swap(false, Ordering::Relaxed).then(driver::now).or(state.used);
+        is_quiet && state.used.is_none_or(|used| driver::since(used) >= IDLE_AFTER)
     }
 
     /// The primary has sent a notice.
