@@ -4,45 +4,32 @@
 //! It has a thread of its own, since servers that are gone hold it up for longer than the primary waits for answers to its notices.
 
 use crate::cache::WriteBehind;
-use crate::distribute::{BACKGROUND, Distribute};
+use crate::distribute::Distribute;
 use crate::group::GroupClient;
-use crate::shared::view::{STRAGGLERS, View};
+use crate::shared::view::View;
 use crate::stack::read_ahead::ReadAhead;
-use brickraft_driver::thread::{self, Parker};
+use brickraft_driver::thread;
 use brickraft_vocabulary::wire::NOTICE;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Between two looks. Somebody who replaces all servers in less time loses the mounts that stood still.
 const LOOK: Duration = Duration::from_secs(5);
-/// The same while the mount is idle and hears of no change.
+/// The same while the mount sends no requests, has nothing open, and hears of no change.
 const IDLE_LOOK: Duration = Duration::from_secs(300);
 
 /// Follows the volume's servers for as long as there is a view of it.
 pub(super) fn follow(view: &Arc<View>, groups: &Arc<Distribute<WriteBehind<GroupClient>>>, read_ahead: &Arc<ReadAhead>) {
     // The clients exist from here on, so an early unmount closes them.
     groups.router.greeted().into_iter().for_each(|group| _ = groups.router.group(group));
-    let (view, parker, groups) = (Arc::downgrade(view), groups.transactions.pending_parker(), Arc::downgrade(groups));
-    let settled = groups.clone();
-    if let Err(e) = thread::spawn("intents", move || settle(&settled, &parker)) {
-        tracing::warn!(%e, "cannot start the thread that finishes operations on several groups; the servers will do that");
-    }
+    groups.transactions.settle_in_background();
+    let (view, groups) = (Arc::downgrade(view), Arc::downgrade(groups));
     let (tended, read_ahead) = (groups.clone(), Arc::clone(read_ahead));
     if let Err(e) = thread::spawn("unsynced", move || tend_unsynced(&tended)) {
         tracing::warn!(%e, "cannot start the thread that syncs old changes");
     }
     if let Err(e) = thread::spawn("news", move || look(&view, &groups, &read_ahead)) {
         tracing::warn!(%e, "cannot start the thread that follows the volume's servers");
-    }
-}
-
-fn settle(groups: &Weak<Distribute<WriteBehind<GroupClient>>>, parker: &Parker) {
-    let mut is_idle = true;
-    loop {
-        parker.park_timeout(if is_idle { LOOK } else { STRAGGLERS });
-        thread::sleep(STRAGGLERS);
-        let Some(groups) = groups.upgrade() else { return };
-        is_idle = groups.transactions.settle_all(BACKGROUND);
     }
 }
 

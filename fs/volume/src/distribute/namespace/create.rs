@@ -6,12 +6,13 @@
 //! 4. In the background both groups sync, and the intent is removed. Until then it delays fsyncs that depend on the pointer.
 //!
 //! Whoever gives up on the operation removes the permit first, so the pointer cannot appear later. If one group has both buckets,
-//! steps 1 to 3 are one request.
+//! steps 1 to 3 are one request. Otherwise, in a series of new names in one directory, step 3 records the permit for the next name too.
 
 use super::Namespace;
 use crate::distribute::pointers::{At, Pointer};
 use crate::distribute::routing::requests::{Fenced, erase, is_unanswered, sync};
 use crate::distribute::transactions::pending::Stage;
+use crate::distribute::transactions::permit_in;
 use crate::distribute::{CHANGED, shown, unexpected};
 use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
@@ -112,7 +113,7 @@ impl<V: Translator> Namespace<V> {
     /// `make` creates the object or links it.
     fn name_object(&self, caller: &Caller, link: &Link, make: &Fop, acls: &[Fop]) -> Result<Attr, Errno> {
         let label = self.router.project_of(caller, link.parent)?.label();
-        let naming = || Naming::new(link, make.clone(), acls);
+        let naming = |id: Option<Transaction>| Naming::new(id.unwrap_or_else(|| Transaction(driver::random())), link, make.clone(), acls);
         // A failed attempt may have opened the file.
         let close = || {
             if matches!(make, Fop::Create { open: true, .. }) && self.router.opens_of(link.object).0 > 0 {
@@ -120,15 +121,21 @@ impl<V: Translator> Namespace<V> {
             }
         };
         if self.router.home(link.parent) == self.router.home(link.object) {
-            match self.name_in_one_request(caller, &naming(), &label) {
+            match self.name_in_one_request(caller, &naming(None), &label) {
                 Some(named) => return named.inspect_err(|_| close()),
                 None => close(),
             }
         }
-        self.transactions.retry(caller, || match self.name_in_steps(caller, &naming(), &label).inspect_err(|_| close()) {
-            // The servers took this mount for dead.
-            Err(Errno::ESTALE) => Err(CHANGED),
-            named => named,
+        self.transactions.retry(caller, || {
+            let (is_series, spare) = self.router.pending.take_permit(link.parent);
+            let naming = naming(spare);
+            let permit = || self.transactions.record(caller, &naming.permit, []);
+            spare.is_none().then(permit).transpose().inspect_err(|e| self.transactions.abandon(caller, &naming.permit, *e))?;
+            match self.name_in_steps(caller, &naming, &label, is_series).inspect_err(|_| close()) {
+                // The servers took this mount for dead.
+                Err(Errno::ESTALE) => Err(CHANGED),
+                named => named,
+            }
         })
     }
 
@@ -150,9 +157,9 @@ impl<V: Translator> Namespace<V> {
         }
     }
 
-    fn name_in_steps(&self, caller: &Caller, naming: &Naming, label: &[u8]) -> Result<Attr, Errno> {
-        let &Naming { ref permit, ref intent, is_new, ref make, ref commit, .. } = naming;
-        self.transactions.record(caller, permit, []).inspect_err(|e| self.transactions.abandon(caller, permit, *e))?;
+    /// The steps after the permit.
+    fn name_in_steps(&self, caller: &Caller, naming: &Naming, label: &[u8], is_series: bool) -> Result<Attr, Errno> {
+        let &Naming { ref permit, ref intent, is_new, ref make, .. } = naming;
         let made = if is_new {
             // A new object can go to another group instead.
             caller.within(OPTIONAL, || self.transactions.record_labelled(caller, intent, make.iter().cloned(), label))
@@ -166,17 +173,34 @@ impl<V: Translator> Namespace<V> {
             self.transactions.abandon(caller, intent, e);
             return Err(if is_new && e == Errno::ENOTCONN { HOME_DOWN } else { e });
         };
-        let Err(e) = self.router.send_all(caller, permit.gfid, commit) else {
-            self.transactions.hand_over(caller, intent, Stage::Applied);
-            return Ok(attr.clone());
-        };
+        let Err(e) = self.commit_name(caller, naming, is_series) else { return Ok(attr.clone()) };
         self.transactions.abandon(caller, intent, e);
         if !is_unanswered(e) && self.router.exists(caller, intent.pointer)? { Ok(attr.clone()) } else { Err(e) }
+    }
+
+    /// Creates the pointer. The outcome does not depend on that of the next name's permit.
+    fn commit_name(&self, caller: &Caller, naming: &Naming, is_series: bool) -> Result<(), Errno> {
+        let Naming { dir, intent, commit, .. } = naming;
+        let (next, mut replies) = (is_series.then(|| Transaction(driver::random())), Vec::new());
+        let all: Vec<Fenced> = commit.iter().cloned().chain(next.map(|id| (permit_in(*dir, id).record(), UNCACHED))).collect();
+        let sent = self.router.send_rest(caller, *dir, &all, &[], &mut replies);
+        let has_committed = replies.len() >= commit.len();
+        // Even a step that is refused may have succeeded in a request that had to be repeated.
+        if let Some(id) = next.filter(|_| sent.is_err()) {
+            self.transactions.hand_over(caller, &permit_in(*dir, id), Stage::InDoubt);
+        }
+        if !has_committed {
+            return sent;
+        }
+        self.transactions.hand_over(caller, intent, Stage::Applied);
+        self.transactions.continue_series(*dir, next.filter(|_| sent.is_ok()));
+        Ok(())
     }
 }
 
 /// The steps of one attempt.
 struct Naming {
+    dir: Gfid,
     permit: Intent,
     intent: Intent,
     object: Gfid,
@@ -190,10 +214,9 @@ struct Naming {
 
 impl Naming {
     /// The name in `make` is replaced by the one in `FAR`.
-    fn new(link: &Link, mut make: Fop, acls: &[Fop]) -> Self {
-        let id = Transaction(driver::random());
-        let pointer = Pointer { own: id.gfid(link.parent.bucket(), 0x80), to: link.object, kind: link.kind };
-        let permit = Intent { gfid: id.gfid(link.parent.bucket(), 0), pointer: pointer.own, part: Part::Permit(link.parent) };
+    fn new(id: Transaction, link: &Link, mut make: Fop, acls: &[Fop]) -> Self {
+        let permit = permit_in(link.parent, id);
+        let pointer = Pointer { own: permit.pointer, to: link.object, kind: link.kind };
         let intent = Intent { gfid: id.gfid(link.object.bucket(), 1), pointer: pointer.own, part: Part::Create(link.clone()) };
         if let Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } | Fop::Link { parent, name, .. } = &mut make {
             (*parent, *name) = (Gfid::FAR, link.far_name(pointer.own));
@@ -202,6 +225,6 @@ impl Naming {
         let make = std::iter::once((make, token(intent.gfid))).chain(acls.iter().map(|fop| (fop.clone(), UNCACHED))).collect();
         let point = (pointer.create(At { parent: link.parent, name: &link.name }), token(permit.gfid));
         let commit = [point, erase(permit.gfid, false)].into_iter().chain((!is_new).then(|| sync(Gfid::INTENTS))).collect();
-        Self { permit, intent, object: link.object, is_new, make, commit }
+        Self { dir: link.parent, permit, intent, object: link.object, is_new, make, commit }
     }
 }

@@ -1,6 +1,7 @@
 //! Chooses the bucket of each new file, directory and chunk.
 
 pub(super) mod capacity;
+mod data_sets;
 mod subtrees;
 pub(crate) mod wide;
 mod writers;
@@ -13,6 +14,7 @@ use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid};
 use brickraft_vocabulary::stripe::{StripeOp, UNIT};
 use brickraft_vocabulary::translator::Translator;
 use capacity::Capacity;
+use data_sets::DataSets;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -29,12 +31,13 @@ const STRIDE: u16 = 40_503;
 pub(crate) struct History {
     subtrees: Subtrees,
     wide: Wide,
+    data_sets: DataSets,
     writers: Mutex<Writers>,
 }
 
 impl Default for History {
     fn default() -> Self {
-        Self { subtrees: Subtrees::default(), wide: Wide::default(), writers: Mutex::new(Writers::new()) }
+        Self { subtrees: Subtrees::default(), wide: Wide::default(), data_sets: DataSets::default(), writers: Mutex::new(Writers::new()) }
     }
 }
 
@@ -46,6 +49,7 @@ impl History {
     /// A group has executed an operation with so many `bytes` of data.
     pub(super) fn note(&self, fop: &Fop, bytes: usize, group: usize) {
         self.wide.note(fop, bytes);
+        self.data_sets.note(fop, bytes);
         self.subtrees.note(fop, bytes);
         match *fop {
             Fop::Create { parent, gfid, open: true, .. } if parent != Gfid::FAR => self.writers().created(gfid, parent, group),

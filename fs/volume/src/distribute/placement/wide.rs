@@ -2,7 +2,8 @@
 //!
 //! - A directory is *wide* when [`XATTR_SPREAD`] says so: its new files go to buckets by their names, so that all groups get their
 //!   share. Whoever makes many or large files in a directory weighs its bucket now and then, and makes it wide once that takes up
-//!   a good part of its group ([`HEAVY`]). A rebalance does so too, and moves the files that are there.
+//!   a good part of its group ([`HEAVY`]), or is a [data set](super::data_sets). A rebalance
+//!   makes heavy directories wide too, and moves the files that are there.
 //! - A group that is nearly full gets no new files and directories while others have room (`cluster.min-free-disk`).
 //!
 //! Such a file stands in [`Gfid::FAR`] at its home, as one that was moved from another directory, and its name is a pointer. The names
@@ -98,6 +99,7 @@ impl<V: Translator> Placement<V> {
         if self.router.is_plain() {
             return;
         }
+        self.spread_data_sets(caller);
         let grown = self.history.wide.take_changed();
         let home = |bucket| self.router.known().table.group_of(bucket);
         for group in grown.iter().map(|(bucket, _)| home(*bucket)).collect::<BTreeSet<_>>() {
@@ -131,7 +133,7 @@ impl<V: Translator> Placement<V> {
         answers.into_iter().map(|answer| if let Ok(Reply::Attr(attr)) = answer { attr.blocks * 512 } else { 0 }).sum()
     }
 
-    fn widen(&self, caller: &Caller, dir: Gfid) {
+    pub(super) fn widen(&self, caller: &Caller, dir: Gfid) {
         let (name, value) = (Bytes::from_static(XATTR_SPREAD), Bytes::from_static(b"1"));
         match self.router.ask(caller, dir, &Fop::SetXattr { gfid: dir, name, value, flags: XATTR_CREATE }) {
             Ok(_) => {

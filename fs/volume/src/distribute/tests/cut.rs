@@ -121,6 +121,39 @@ fn the_loss_of_a_new_directory_in_another_group_is_reported_to_its_parent() {
 }
 
 #[test]
+fn a_series_of_links_that_is_cut_off_keeps_what_was_acknowledged_and_leaks_nothing() {
+    const LINKS: usize = 4;
+    let servers = Servers::new(2);
+    let mount = servers.mount();
+    let is_elsewhere = |dir: &String| {
+        act(&mount.volume, &Op::Mkdir(dir.clone())).expect("made");
+        mount.volume.router.home(walk(&mount.volume, dir).expect("there").gfid) != mount.volume.router.home(Gfid::ROOT)
+    };
+    let dir = (0..).map(|n| format!("/{n}")).find(is_elsewhere).expect("there are many");
+    act(&mount.volume, &Op::Create("/f".into())).expect("made");
+    drop(mount);
+    sync_all(&servers);
+    let mut most = 0;
+    for (requests, power_cut) in (0..120).flat_map(|n| [(n, false), (n, true)]) {
+        let (cut, context) = (servers.copy(), format!("{requests} requests, power cut {power_cut}"));
+        let dying = cut.mount();
+        dying.dies_after(requests);
+        let acknowledged = (0..LINKS).take_while(|n| act(&dying.volume, &Op::Link("/f".into(), format!("{dir}/{n}"))).is_ok()).count();
+        drop(dying);
+        (0..2).filter(|_| power_cut).for_each(|group| cut.power_cut(group, &mut SmallRng::seed_from_u64(requests)));
+        cut.resolve_intents();
+        let next = cut.mount();
+        let found = (0..LINKS).filter(|n| walk(&next.volume, &format!("{dir}/{n}")).is_ok()).count();
+        assert!((acknowledged..=acknowledged + 1).contains(&found), "{context}: {found} of {acknowledged}");
+        assert_eq!(walk(&next.volume, "/f").expect("there").nlink as usize, 1 + found, "{context}");
+        assert_eq!(check::check(&next.volume, false, &|| true), Ok(Findings::default()), "{context}");
+        check_far(&cut, &next.volume);
+        most = most.max(acknowledged);
+    }
+    assert_eq!(most, LINKS, "the series was never finished");
+}
+
+#[test]
 fn an_operation_that_is_cut_off_is_atomic() {
     let finished: usize = (0..scaled(40)).map(|seed| run(seed, [2, 5][seed as usize % 2])).sum();
     assert!(finished > 0, "no operation was cut off after its commit point");

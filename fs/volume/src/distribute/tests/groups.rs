@@ -215,6 +215,11 @@ impl Servers {
         self.record.lock().unwrap().groups.push(vec![self.groups.len() as u64]);
     }
 
+    /// Gives all disks this size, in blocks of 4 KiB.
+    pub fn set_blocks(&self, blocks: u64) {
+        self.groups.iter().for_each(|group| group.lock().unwrap().store.set_blocks(blocks));
+    }
+
     /// A group's disk loses what was not synced.
     pub fn power_cut(&self, group: usize, rng: &mut rand::rngs::SmallRng) {
         let group = &mut *self.groups[group].lock().unwrap();

@@ -1,8 +1,8 @@
 //! How many groups an operation asks, and how often.
 
-use super::groups::{Mount, Servers};
+use super::groups::{Life, Mount, Servers};
 use super::tree::{Op, act, walk};
-use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::fop::{Fop, Gfid, Reply};
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -95,6 +95,36 @@ fn operations_between_buckets_of_one_group_share_their_requests() {
         mount.life.batched.store(0, Ordering::Relaxed);
         let requests = cost(&mount, &fop).1 as u64 - mount.life.batched.load(Ordering::Relaxed);
         assert_eq!(requests, queries + changes, "{fop:?}");
+    }
+}
+
+#[test]
+fn a_series_of_names_for_another_group_takes_two_requests_each() {
+    let servers = Servers::new(2);
+    let mount = servers.mount();
+    let name = name_elsewhere(&mount, "/", "a", &[mount.volume.router.home(Gfid::ROOT)]);
+    [Op::Mkdir(format!("/{name}")), Op::Create("/f".into())].iter().for_each(|op| act(&mount.volume, op).expect("made"));
+    let [parent, gfid] = [format!("/{name}"), "/f".into()].map(|path| walk(&mount.volume, &path).expect("there").gfid);
+    // These mounts have no cache, so each link also asks for the file.
+    let changes = |name: usize| {
+        mount.asked();
+        mount.life.batched.store(0, Ordering::Relaxed);
+        mount.volume.call(&Fop::Link { gfid, parent, name: name.to_string().into() }, &[]).expect("linked");
+        mount.asked().len() as u64 - mount.life.batched.load(Ordering::Relaxed) - 1
+    };
+    mount.volume.transactions.settle_all(Duration::ZERO);
+    assert_eq!([0, 1, 2, 3].map(changes), [3, 3, 2, 2]);
+
+    // A server that takes the mount for dead removes its spare permit.
+    servers.resolve_intents();
+    changes(4);
+    changes(5);
+    assert!(mount.volume.transactions.settle_all(Duration::ZERO));
+    assert_eq!(walk(&mount.volume, "/f").expect("there").nlink, 7);
+    let list = Fop::ReadDir { gfid: Gfid::INTENTS, cookie: 0, bytes: 4096, plus: false };
+    for group in 0..2 {
+        let left = servers.client(group, &Life::new()).call(&list, &[]).expect("listed").0;
+        assert!(matches!(&left, Reply::Entries { entries, .. } if entries.is_empty()), "{left:?}");
     }
 }
 

@@ -86,6 +86,22 @@ fn files_that_are_written_some_time_after_their_creation_count_too() {
 }
 
 #[test]
+fn a_data_set_uses_all_groups_although_they_are_huge_and_small_files_stay() {
+    for (bytes, count, is_spread) in [(512 << 10, 80, true), (512 << 10, 24, false), (64 << 10, 640, false)] {
+        let servers = Servers::new(4);
+        servers.set_blocks(1 << 40);
+        let mount = servers.mount();
+        act(&mount.volume, &Op::Mkdir("/d".into())).expect("made");
+        for path in (0..count).map(|n| format!("/d/{n}")) {
+            [Op::Create(path.clone()), Op::Write(path, vec![1; bytes])].iter().for_each(|op| act(&mount.volume, op).expect("done"));
+            mount.volume.placement.tend();
+        }
+        let all = files(&servers);
+        assert_eq!(all.iter().filter(|files| **files > 0).count() > 1, is_spread, "{count} files of {bytes} bytes: {all:?}");
+    }
+}
+
+#[test]
 fn who_forbids_it_is_heard() {
     let (servers, model, mount) = with_dir();
     let gfid = walk(&mount.volume, "/d").expect("there").gfid;

@@ -24,11 +24,16 @@ use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::WriteErrors;
-use brickraft_vocabulary::fop::{Errno, Reply};
-use brickraft_vocabulary::intent::{Intent, Part, UNCACHED};
+use brickraft_vocabulary::fop::{Errno, Gfid, Reply};
+use brickraft_vocabulary::intent::{Intent, Part, Transaction, UNCACHED};
 use brickraft_vocabulary::translator::Translator;
 use pending::Pending;
 use std::sync::{Arc, Weak};
+
+/// The intent that lets a transaction create its pointer in `dir`.
+pub(super) fn permit_in(dir: Gfid, id: Transaction) -> Intent {
+    Intent { gfid: id.gfid(dir.bucket(), 0), pointer: id.gfid(dir.bucket(), 0x80), part: Part::Permit(dir) }
+}
 
 /// Records, commits and resolves intents.
 pub(crate) struct Transactions<V> {

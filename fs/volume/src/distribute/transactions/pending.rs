@@ -1,19 +1,20 @@
 //! The intents of this mount that are not resolved yet. A background thread resolves them in batches; an fsync does not wait for that.
 
-use super::Transactions;
+use super::{Transactions, permit_in};
 use crate::distribute::routing::requests::is_unanswered;
+use crate::shared::view::STRAGGLERS;
 use crate::support::timeouts::OPTIONAL;
 use brickraft_driver::sync::{Mutex, MutexGuard};
-use brickraft_driver::thread::Parker;
+use brickraft_driver::thread;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid};
-use brickraft_vocabulary::intent::{Intent, Part};
+use brickraft_vocabulary::intent::{Intent, Part, Transaction};
 use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use brickraft_vocabulary::pointer::bucket_of_name;
 use brickraft_vocabulary::translator::Translator;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Intents that are remembered. At half as many, callers help to resolve them; further ones are left to the servers.
@@ -56,17 +57,22 @@ struct State {
     items: BTreeMap<Gfid, Item>,
     /// Buckets and the intents that lock names in them.
     locked: BTreeSet<(Bucket, Gfid)>,
+    /// The directories that have got a pointer since the last batch, each with the transaction of its spare permit.
+    series: BTreeMap<Gfid, Option<Transaction>>,
     last: u64,
     journal: Journal,
+    has_thread: bool,
 }
+
+/// One turn of the background thread; `None` when the mount is gone.
+type Turn = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
 
 /// See the module's text.
 #[derive(Default)]
 pub(crate) struct Pending {
     state: Mutex<State>,
     count: AtomicUsize,
-    /// Wakes the background thread.
-    parker: Arc<Parker>,
+    turn: OnceLock<Turn>,
 }
 
 impl Pending {
@@ -84,7 +90,10 @@ impl Pending {
     }
 
     fn put(&self, intent: &Intent, stage: Stage) {
-        let mut state = self.state();
+        self.put_locked(&mut self.state(), intent, stage);
+    }
+
+    fn put_locked(&self, state: &mut State, intent: &Intent, stage: Stage) {
         state.remove(intent.gfid);
         state.last += 1;
         let item = Item { intent: intent.clone(), stage, number: state.last };
@@ -95,10 +104,47 @@ impl Pending {
     }
 
     pub(crate) fn end(&self, intent: Gfid) {
-        let mut state = self.state();
+        self.end_locked(&mut self.state(), intent);
+    }
+
+    fn end_locked(&self, state: &mut State, intent: Gfid) {
         state.remove(intent);
         state.save(intent);
         self.count.store(state.items.len(), Ordering::Relaxed);
+    }
+
+    /// Starts the background thread, which runs while there is something to resolve.
+    fn wake(self: &Arc<Self>) {
+        let mut state = self.state();
+        let Some(turn) = self.turn.get().filter(|_| !state.has_thread && state.has_work()).cloned() else { return };
+        let this = Arc::clone(self);
+        match thread::spawn("intents", move || this.run(&turn)) {
+            Ok(_) => state.has_thread = true,
+            Err(e) => tracing::warn!(%e, "cannot start the thread that finishes operations on several groups; the servers will do that"),
+        }
+    }
+
+    fn run(&self, turn: &Turn) {
+        loop {
+            thread::sleep(STRAGGLERS);
+            match turn() {
+                Some(true) => {}
+                Some(false) => thread::sleep(STRAGGLERS),
+                None => return,
+            }
+            let mut state = self.state();
+            state.has_thread = state.has_work();
+            if !state.has_thread {
+                return;
+            }
+        }
+    }
+
+    /// Whether `dir` has just got a pointer, and the transaction of a permit that is recorded for its next one. That is no longer pending.
+    pub(crate) fn take_permit(&self, dir: Gfid) -> (bool, Option<Transaction>) {
+        let mut state = self.state();
+        let series = state.series.get_mut(&dir).map(Option::take);
+        (series.is_some(), series.flatten().inspect(|id| self.end_locked(&mut state, id.gfid(dir.bucket(), 0))))
     }
 
     /// Whether `fop` must bypass the cache, which does not know this mount's locks.
@@ -109,7 +155,9 @@ impl Pending {
 
     /// The `wanted` intents, and the creations of the directories above them, in the order of their creation.
     fn select(&self, wanted: impl Fn(&Intent) -> bool) -> Vec<(Intent, Stage)> {
-        let state = self.state();
+        let state = &mut *self.state();
+        // A permit that is about to be removed must not be taken.
+        state.series.retain(|dir, spare| !wanted(&permit_in(*dir, spare.unwrap_or(Transaction([0; 13])))));
         let idle = || state.items.values().filter(|item| item.stage != Stage::Active);
         if !idle().any(|item| wanted(&item.intent)) {
             return Vec::new();
@@ -129,6 +177,10 @@ impl Pending {
 }
 
 impl State {
+    fn has_work(&self) -> bool {
+        self.items.values().any(|item| item.stage != Stage::Active)
+    }
+
     fn save(&self, gfid: Gfid) {
         self.journal.set(INTENTS, gfid, || self.items.get(&gfid).map(|item| (item.number, item.intent.clone(), item.stage)));
     }
@@ -152,8 +204,8 @@ impl<V: Translator> Transactions<V> {
         rows.sort_unstable_by_key(|(_, (number, ..))| *number);
         for (_, (_, intent, stage)) in rows {
             self.pending.put(&intent, if stage == Stage::Active { Stage::InDoubt } else { stage });
-            self.pending.parker.unpark();
         }
+        self.pending.wake();
         Ok(())
     }
 
@@ -166,7 +218,16 @@ impl<V: Translator> Transactions<V> {
             return;
         }
         self.pending.put(intent, stage);
-        self.pending.parker.unpark();
+        self.pending.wake();
+    }
+
+    /// `dir` has got a pointer, whose intent was handed over. A `spare` permit serves its next one, unless the next batch comes first.
+    pub(crate) fn continue_series(&self, dir: Gfid, spare: Option<Transaction>) {
+        let mut state = self.pending.state();
+        spare.inspect(|id| self.pending.put_locked(&mut state, &permit_in(dir, *id), Stage::InDoubt));
+        state.series.insert(dir, spare);
+        drop(state);
+        self.pending.wake();
     }
 
     /// A step has failed with `e`: resolves the intent at once if the groups answer, and else in the background.
@@ -215,8 +276,10 @@ impl<V: Translator> Transactions<V> {
         settled.inspect_err(|e| tracing::debug!(%e, "an operation on several groups is not finished yet")).is_ok()
     }
 
-    /// Is unparked when there is something to settle.
-    pub(crate) fn pending_parker(&self) -> Arc<Parker> {
-        Arc::clone(&self.pending.parker)
+    /// From now on a thread resolves the intents that are handed over.
+    pub(crate) fn settle_in_background(self: &Arc<Self>) {
+        let this = Arc::downgrade(self);
+        self.pending.turn.get_or_init(|| Arc::new(move || Some(this.upgrade()?.settle_all(BACKGROUND))));
+        self.pending.wake();
     }
 }
