@@ -120,6 +120,7 @@ fn read_only(host: &Host, mnt: &Path) {
 }
 
 fn owner(host: &Host, mnt: &Path) {
+    assert_eq!(fs::metadata(mnt).expect("cache the root").uid(), 0);
     host.ok(&["volume", "set", "rep", "storage.owner-uid", "36", "storage.owner-gid", "37"]);
     wait_for("the root has its owner", FELT, || fs::metadata(mnt).is_ok_and(|m| (m.uid(), m.gid()) == (36, 37)).then_some(()));
     let info = host.ok(&["volume", "info", "rep"]);

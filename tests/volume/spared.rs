@@ -6,7 +6,7 @@ use crate::support::wait_for;
 use rustix::fs::{Advice, FlockOperation, OFlags, fadvise, flock};
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -131,6 +131,21 @@ fn one_of_several_mounts_reads_from_both_copies() {
         (0..FILES).for_each(|n| assert!(fs::read(reader.join(name(n))).expect("read") == vec![n as u8; SIZE]));
         std::iter::zip(served(), before).all(|(after, before)| after - before >= (FILES * SIZE / 4) as f64).then_some(())
     });
+}
+
+#[test]
+fn mounts_that_poll_a_cached_file_send_no_requests_and_still_see_the_roots_new_owner() {
+    let lab = Lab::with_volume();
+    let mounts = ["mnt", "mnt2"].map(|on| lab.hosts[2].mount("h1,h2", "rep", on));
+    fs::write(mounts[0].join("file"), "unchanged").expect("write");
+    let primary = &lab.hosts[lab.primary()];
+    let poll = || {
+        mounts.iter().for_each(|mount| assert_eq!(fs::metadata(mount.join("file")).expect("stat").len(), 9));
+        counted(primary, "brickraft_brick_operation_duration_seconds_count", &[("from", "mount")])
+    };
+    wait_for("polls ask no server", HEAL, || (poll() == [poll(), poll()][1]).then_some(()));
+    primary.ok(&["volume", "set", "rep", "storage.owner-uid", "36"]);
+    assert_eq!(mounts.map(|mount| fs::metadata(mount).expect("stat").uid()), [36; 2]);
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! One brick's server: feeds events to its replication core and routes the outputs.
 
+use crate::admission::Admission;
 use crate::flow_control::FlowControl;
-use crate::leases::LeaseManager;
+use crate::leases::{LeaseManager, Operations, Permit};
 use crate::node_lease::NodeLease;
 use crate::outbox::Outbox;
 use crate::pipeline::Collector;
@@ -11,6 +12,7 @@ use crate::squash::OpenFiles;
 use crate::transport::Message;
 use brickraft_brick::replica::{
     AdminRequest, BrickId, ClientRequest, ConfigProposal, Conflict, GroupConfig, GroupInfo, ReplicaError, ReplicaEvent, ReplicaOutput,
+    changes,
 };
 use brickraft_driver::task::{self, Guard};
 use brickraft_engine::member::Clock;
@@ -394,14 +396,24 @@ impl BrickServer {
         })
     }
 
-    /// Executes an operation that no mount asked for; `None` if the brick is closed or does not answer.
+    /// Executes an operation that no mount asked for; `None` if the brick is closed or does not answer. A change recalls leases first.
     pub async fn call(self: &Rc<Self>, epoch: u64, fop: Fop) -> Option<ServerMessage> {
+        let (admission, operations) = (Admission::new(Arc::default(), || false), Operations::one(&fop, 0));
+        let permit = match changes(&fop).then(|| Box::pin(task::timeout(CALL_TIMEOUT, self.permit(&admission, 0, &operations)))) {
+            Some(recalled) => match recalled.await.ok()? {
+                Ok(permit) => Some(permit),
+                Err(e) => return Some(Err(e)),
+            },
+            None => None,
+        };
         let (sink, mut responses) = mpsc::unbounded_channel();
         let route = self.route(Sink::Local(sink));
         let (conn, request, session, op, acked, retry, fence, hold) = (route.conn, 0, 0, 0, 0, false, 0, 0);
         let asked = ClientRequest { conn, request, session, op, acked, retry, epoch, fence, hold, time: None, fop, payload: Bytes::new() };
         self.deliver(ReplicaEvent::Client(asked)).then_some(())?;
-        Some(task::timeout(CALL_TIMEOUT, responses.recv()).await.ok()??.result)
+        let response = task::timeout(CALL_TIMEOUT, responses.recv()).await.ok()??;
+        permit.into_iter().for_each(Permit::finish);
+        Some(response.result)
     }
 
     /// Answers an operator's request; `None` if the brick is closed.

@@ -32,7 +32,8 @@ use std::time::{Duration, Instant};
 /// Objects and names that are remembered. Beyond that all is forgotten, and learnt anew.
 const OBJECTS_MAX: usize = 200_000;
 const NAMES_MAX: usize = 500_000;
-/// How long attributes are cached. The servers themselves change only the root's: its owner is an option of the volume.
+/// How long attributes are cached. The servers themselves change only the root's: its owner is an option of the volume. Below format
+/// level 5 they may do so without a recall.
 const FRESH: Duration = Duration::from_secs(60);
 const FRESH_ROOT: Duration = Duration::from_secs(1);
 /// What an entry of a listing counts beside its name, in bytes.
@@ -59,6 +60,8 @@ pub(crate) struct MetadataCache {
     new_dirs: Option<(u64, u64, u32)>,
     /// It outlives all else: applications remember what they saw.
     shown: Shown,
+    /// See [`FRESH`].
+    pub(crate) is_root_recalled: bool,
 }
 
 /// Which of an object's cached attributes match those on the servers.
@@ -236,7 +239,7 @@ impl MetadataCache {
     /// An object's attributes, if they have at least this accuracy.
     pub(crate) fn attr(&self, gfid: Gfid, accuracy: Accuracy) -> Option<&Attr> {
         let object = self.object(gfid).filter(|object| object.accuracy >= accuracy)?;
-        let fresh = if gfid == Gfid::ROOT { FRESH_ROOT } else { FRESH };
+        let fresh = if gfid == Gfid::ROOT && !self.is_root_recalled { FRESH_ROOT } else { FRESH };
         object.attr.as_ref().filter(|_| object.seen.is_some_and(|seen| driver::since(seen) < fresh))
     }
 

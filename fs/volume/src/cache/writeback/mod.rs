@@ -211,6 +211,7 @@ impl<V: LeaseClient> WriteBack<V> {
     /// Drops what was cached under an earlier lease, or from another brick.
     fn validate_cache(&self, scope: LeaseScope, state: &mut State) {
         state.cache.validate(scope, self.volume.order_of(Gfid::ROOT));
+        state.cache.is_root_recalled = self.volume.has_session();
     }
 
     /// Answers from the cache or defers a change, if the leases allow that. It may ask for quota credit first.
