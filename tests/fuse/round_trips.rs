@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, Mount, PATIENCE};
 use crate::stats::{json, mount};
 use crate::support::{command, run, wait_for};
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 /// The round trips of all `mounts` during `work`.
 fn round_trips(mounts: &[Mount], work: impl FnOnce()) -> u64 {
@@ -36,6 +36,29 @@ fn mounts_that_create_in_turns_send_only_lookups_and_creates_and_stat_stays_exac
         let times = dirs.each_ref().map(|dir| fs::metadata(dir).map(|seen| (seen.mtime(), seen.mtime_nsec())).expect("stat"));
         assert!(times.iter().all(|time| *time == times[0]) && last.replace(times[0]) != Some(times[0]), "{times:?}");
     }
+}
+
+#[test]
+fn mounts_that_write_records_in_turns_keep_their_leases_and_see_all_records() {
+    const RECORD: usize = 5000;
+    const RECORDS: usize = 600;
+    let cluster = Cluster::start();
+    cluster.create("v", 2, &[0, 1]);
+    let (mounts, mut names) = (["a", "b", "c"].map(|on| mount(&cluster, on)), 0_usize..);
+    let content: Vec<u8> = (0..RECORD * RECORDS).map(|at| (at / RECORD % 251) as u8 + 1).collect();
+    wait_for("under a round trip for two records", PATIENCE, || {
+        let name = names.next()?.to_string();
+        let files = mounts.each_ref().map(|mount| File::create(mount.dir.join(&name)).expect("create"));
+        let write = |numbers: std::ops::Range<usize>| {
+            numbers.for_each(|n| files[n % 3].write_all_at(&content[n * RECORD..][..RECORD], (n * RECORD) as u64).expect("write"));
+        };
+        write(0..RECORDS / 2);
+        assert!(fs::read(mounts[0].dir.join(&name)).expect("read") == content[..RECORDS / 2 * RECORD], "in the midst");
+        let cost = round_trips(&mounts, || write(RECORDS / 2..RECORDS));
+        assert!(mounts.iter().all(|mount| fs::read(mount.dir.join(&name)).expect("read") == content), "at the end");
+        println!("{cost} round trips");
+        (cost < RECORDS as u64 / 4).then_some(())
+    });
 }
 
 #[test]

@@ -17,6 +17,8 @@ const LAYOUTS: &[(usize, usize)] = &[(0, 100), (0, PAGE), (0, 512 << 10), (7 << 
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
     Write,
+    /// Every second block, so that the mount asks for the next ones in advance.
+    WriteRecords,
     PunchHole,
     Append,
     /// Within the tail.
@@ -133,7 +135,7 @@ impl Shared for File {
     type Action = Action;
     const CHANGES: &[Action] = {
         use Action::*;
-        &[Write, Write, Write, Write, Write, Write, PunchHole, Append, Append, Truncate, Erase, Copy]
+        &[Write, Write, Write, Write, Write, Write, WriteRecords, WriteRecords, PunchHole, Append, Append, Truncate, Erase, Copy]
     };
     const READS: &[Action] = &[Action::Read, Action::Read, Action::Read, Action::Read, Action::ReadTail, Action::Stat];
 
@@ -155,6 +157,7 @@ impl Shared for File {
     fn act(&self, user: &User<'_>, action: Action) -> Result<()> {
         match action {
             Action::Write => self.write(user, self.choose(user)),
+            Action::WriteRecords => (user.host % 2..BLOCKS).step_by(2).try_for_each(|block| self.write(user, block..block + 1)),
             Action::PunchHole => self.punch_hole(user, self.choose(user)),
             Action::Append => self.append(user),
             Action::Truncate => self.truncate(user, BLOCKS),

@@ -4,7 +4,7 @@
 //! [stable parts](Parts::STABLE), until it has made enough requests in a row without a conflict to pay for a recall. So hosts that
 //! create files in one directory send their changes and recall nothing, whereas a host that works there in bursts still gets its lease.
 //!
-//! Files are not treated like this. Without a lease, a write to a striped file takes three round trips, which costs more than the recalls.
+//! Files are not treated like this, since writes without a lease cost more than the recalls. Mounts ask for their next records instead.
 
 use super::{MARGIN, Parts, Rights};
 use crate::fop::Gfid;

@@ -1,7 +1,7 @@
 //! How leases travel (FORMAT.md, "brick protocol"). A request or notice begins with a tag that no released message has, and the
 //! [`LeaseReply`] follows the outcomes of a compound request.
 
-use super::{Parts, Rights};
+use super::{RANGES_MAX, Rights};
 use crate::fop::Gfid;
 use crate::wire::{LEASE, STILL_CACHED};
 use brickraft_driver::compat::decode_error;
@@ -81,8 +81,12 @@ impl LeaseRequest {
     pub fn decode(head: &[u8]) -> Result<(Option<Self>, &[u8]), postcard1::Error> {
         let (request, rest) = decode::<Self>(head)?;
         let wanted = request.as_ref().map_or(&[][..], |request| &request.wanted);
-        let is_simple = |parts: &Parts| parts.is_valid() && parts.ranges().len() <= 1;
-        let is_valid = wanted.len() <= WANTED_MAX && wanted.iter().all(|(_, rights)| is_simple(&rights.read) && is_simple(&rights.write));
+        // A request about one object may name its next records.
+        let ranges_max = if wanted.len() == 1 { RANGES_MAX } else { 1 };
+        let is_simple = |Rights { read, write }: &Rights| {
+            read.is_valid() && write.is_valid() && read.ranges().len() <= 1 && write.ranges().len() <= ranges_max
+        };
+        let is_valid = wanted.len() <= WANTED_MAX && wanted.iter().all(|(_, rights)| is_simple(rights));
         if is_valid { Ok((request, rest)) } else { Err(postcard1::Error::DeserializeBadEncoding) }
     }
 }

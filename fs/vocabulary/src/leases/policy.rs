@@ -65,15 +65,19 @@ pub(super) fn offers<'a>(
     offers
 }
 
-/// The lease for a use, beside the rights of `others`. An object's only user gets all of it.
+/// The lease for a use, beside the rights of `others`. An object's only user gets all of it. A mount that names several ranges to write
+/// expects others to write between them, so it gets those that are free, and no more.
 pub(super) fn grant(used: &Rights, others: &Rights) -> Rights {
     let ignored = Rights::exclusive(if LeaseMutation::GrantOverlappingRange.is_on() { Parts::CONTENT } else { Parts::NONE });
     let others = &others.without(&ignored);
+    let has_records = used.write.ranges().len() > 1;
     let wanted = if used.read == Parts::LINKS {
         // The target of a pointer, which may be in another group.
         used.clone()
     } else if others.is_empty() {
         Rights::new(Parts::ALL, if used.writes() { Parts::ALL } else { Parts::NONE })
+    } else if has_records {
+        Rights::new(used.write.within(&Parts::CONTENT).with(&Parts::STABLE), used.write.clone())
     } else {
         let written = used.write.span().map_or(Parts::NONE, |span| others.read.clone().with(&others.write).gap_around(&span));
         // Whoever looks at the attributes may read the content next.
@@ -82,7 +86,8 @@ pub(super) fn grant(used: &Rights, others: &Rights) -> Rights {
         Rights::new(read.with(&used.read.without(&Parts::CONTENT)), written.with(&used.write.without(&Parts::CONTENT)))
     };
     let granted = wanted.without(&wanted.conflict(others));
-    if granted.write.contains(&used.write) { granted } else { Rights::read(granted.read) }
+    let needed = used.write.without(&if has_records { Parts::CONTENT } else { Parts::NONE });
+    if granted.write.contains(&needed) { granted } else { Rights::read(granted.read) }
 }
 
 /// What to recall of a lease on a file of this `size`, of which `conflict` is needed.

@@ -3,3 +3,4 @@
 pub(crate) mod ahead;
 pub(crate) mod holdings;
 pub(crate) mod spare;
+pub(crate) mod strides;

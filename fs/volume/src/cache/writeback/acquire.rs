@@ -157,6 +157,11 @@ impl<V: LeaseClient> WriteBack<V> {
             Some((Fop::Stripe { .. }, through, _)) if through.fence != UNCACHED => request.range = caller.range(),
             Some((fop, through, _)) if fop.effects().is_change() && through == Through::default() && !state.is_bypassed() => {
                 request.wanted = state.ahead.wanted(&state.cache, fop, state.cache.missing_rights(caller, fop, 0));
+                // A primary below format level 5 refuses several ranges.
+                if let (&Fop::Write { gfid, offset }, true) = (fop, self.volume.has_session()) {
+                    state.strides.note(gfid, offset, steps.iter().map(Step::bytes).sum());
+                    request.wanted = state.strides.wanted(gfid).map_or(request.wanted, |records| vec![(gfid, records)]);
+                }
             }
             // Only a change is a reason to take leases from other mounts.
             _ => request.is_optional = true,

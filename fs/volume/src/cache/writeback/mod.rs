@@ -45,6 +45,7 @@ pub(crate) use {
 use crate::cache::leases::ahead::LeaseAhead;
 use crate::cache::leases::holdings::LeaseScope;
 use crate::cache::leases::spare::SpareBuckets;
+use crate::cache::leases::strides::Strides;
 use crate::cache::metadata::MetadataCache;
 use crate::cache::unsynced::Unsynced;
 use crate::config::client_options::Behind;
@@ -90,6 +91,7 @@ pub(crate) struct State {
     cache: MetadataCache,
     ahead: LeaseAhead,
     spare: SpareBuckets,
+    strides: Strides,
     queue: Queue,
     clock: Clock,
     /// Callers that wait for deferred operations.
@@ -256,6 +258,9 @@ impl<V: LeaseClient> WriteBack<V> {
         };
         if let Some(change) = steps.last().and_then(Step::fop).filter(|fop| fop.effects().is_change()) {
             state.ahead.deferred(change);
+            if let (&Fop::Write { gfid, offset }, LeaseScope::Objects(_)) = (change, scope) {
+                state.strides.note(gfid, offset, payload.len());
+            }
             self.volume.stats().deferred();
         }
         if let (Some(project), Some(Ok((Reply::Attr(new), _)))) = (project, outcomes.last()) {
