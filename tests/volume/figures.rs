@@ -56,7 +56,9 @@ fn figures_tell_what_two_mounts_did() {
     let (primary, other) = if lab.primary() == 0 { (h1, h2) } else { (h2, h1) };
     metrics(primary, other, WRITTEN);
     profile(primary, other, WRITTEN);
-    top(h3, &primary.brick_name("brick"));
+    let served = |host: &&Host| figure(&page(host), "brickraft_brick_read_bytes_total", &[]).unwrap_or_default() as u64;
+    let reader = [primary, other].into_iter().max_by_key(served).expect("two bricks");
+    top(h3, &primary.brick_name("brick"), &reader.brick_name("brick"));
     h1.ok(&["volume", "profile", "rep", "stop"]);
     let again = h1.output(&["volume", "profile", "rep", "stop"]);
     assert!(!again.status.success() && text(&again.stderr).contains("already stopped"), "{again:?}");
@@ -74,9 +76,9 @@ fn metrics(primary: &Host, other: &Host, written: f64) {
     wait_for("all that was written is told", TOLD, || {
         let (here, there) = (page(primary), page(other));
         let has_room = figure(&here, "brickraft_brick_size_bytes", &[own]).is_some();
-        // A file's first read goes to the primary. Under a lease the others may go to the copy on the reader's host.
-        let [first, rest] = [&here, &there].map(|page| figure(page, "brickraft_brick_read_bytes_total", &[]).unwrap_or_default());
-        let (has_read, there) = (first > 0.0 && first + rest >= written / 2.0, figure(&there, WRITTEN, &[its, replica]));
+        // Under a lease the reads may go to the copy on the reader's host.
+        let read: f64 = [&here, &there].into_iter().filter_map(|page| figure(page, "brickraft_brick_read_bytes_total", &[])).sum();
+        let (has_read, there) = (read >= written / 2.0, figure(&there, WRITTEN, &[its, replica]));
         (has_room && has_read && there == Some(written) && figure(&here, WRITTEN, &[own, mount]) == there).then_some(())
     });
     let (here, there) = (page(primary), page(other));
@@ -137,11 +139,11 @@ fn profile(primary: &Host, other: &Host, written: f64) {
     );
 }
 
-fn top(host: &Host, primary: &str) {
+fn top(host: &Host, primary: &str, reader: &str) {
     let shown = host.ok(&["volume", "top", "rep", "write", "brick", primary, "list-cnt", "2"]);
     let files: BTreeSet<&str> = shown.lines().filter_map(|line| Some(line.split_once("\t\t")?.1)).collect();
     assert_eq!(files, ["/dir/first", "/second", "filename"].into(), "{shown}");
-    let read = host.ok(&["volume", "top", "rep", "read-perf", "brick", primary]);
+    let read = host.ok(&["volume", "top", "rep", "read-perf", "brick", reader]);
     assert!(read.contains("MBps Filename") && read.contains(" /dir/first "), "{read}");
     let none = host.output(&["volume", "top", "rep", "read", "brick", "h9:/b"]);
     assert!(!none.status.success() && text(&none.stderr).contains("not part of the volume"), "{none:?}");
