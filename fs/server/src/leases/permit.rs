@@ -129,9 +129,10 @@ impl BrickServer {
             // Leases of an earlier primary did not conflict with each other.
             let is_leased = operations.is_deferred && has_changes && operations.conditions.replay_of.is_none() && self.may_defer(session);
             let buckets = (!moves_buckets).then(|| footprint.uses.keys().map(|scope| scope.bucket));
-            if let Some(holder) = self.roster_blocker(session, has_changes, buckets).filter(|_| !is_leased) {
-                let _ = Box::pin(task::timeout(MARGIN / 2, manager.released.notified())).await;
-                permit.note_wait(footprint.uses.keys().find_map(|scope| Some((scope.object?, holder))), began);
+            if let Some(blocker) = self.roster_blocker(session, has_changes, buckets).filter(|_| !is_leased) {
+                let (limit, changed) = (blocker.until.map_or(NOTICE, |until| until.saturating_duration_since(now())), &blocker.changed);
+                let _ = Box::pin(task::timeout(limit, changed.as_deref().unwrap_or(&manager.released).notified())).await;
+                permit.note_wait(footprint.uses.keys().find_map(|scope| Some((scope.object?, blocker.session))), began);
                 continue;
             }
             let Some(wait) = manager.update(|table| table.resolve(now(), &mut permit.ticket, &footprint)) else {

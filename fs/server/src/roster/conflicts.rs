@@ -97,7 +97,25 @@ fn written(fop: &Fop, len: usize) -> impl Iterator<Item = (Gfid, Parts)> {
     footprint.uses.into_iter().filter_map(|(scope, used)| Some((scope.object.filter(|_| used.writes())?, used.write)))
 }
 
+/// The files that a request opens or reads.
+fn read_files<'a>(fops: &'a [(&Fop, usize)]) -> impl Iterator<Item = Gfid> + 'a {
+    fops.iter().filter_map(|(fop, _)| if let Fop::Open { gfid, .. } | Fop::Read { gfid, .. } = fop { Some(*gfid) } else { None })
+}
+
+/// The buckets in which [`ChangeSet::marks_of`] looks. A set that has none of them in its [own](ChangeSet::buckets) is not affected.
+pub(super) fn buckets_of(footprint: &Footprint, fops: &[(&Fop, usize)]) -> BTreeSet<Bucket> {
+    let dirs = fops.iter().flat_map(|(fop, _)| removed_names(fop)).map(|(dir, _)| dir);
+    let objects = footprint.created.iter().map(|(_, new)| *new).chain(dirs).chain(read_files(fops));
+    footprint.changes().map(|(scope, _)| scope.bucket).chain(objects.map(|gfid| gfid.bucket())).collect()
+}
+
 impl ChangeSet {
+    /// The buckets in which requests can affect it.
+    pub fn buckets(&self) -> impl Iterator<Item = Bucket> {
+        let objects = self.watched.objects.iter().chain(&self.private).map(|gfid| gfid.bucket());
+        self.watched.buckets.iter().cloned().flatten().map(Bucket).chain(objects)
+    }
+
     pub fn new(watched: Watched) -> Self {
         Self { watched, ..Self::default() }
     }
@@ -202,9 +220,7 @@ impl ChangeSet {
         });
         let names = fops.iter().flat_map(|(fop, _)| removed_names(fop));
         let names = names.filter(|(dir, name)| self.watched.has(*dir) && lookup(*dir, name).is_some_and(is_old));
-        let read =
-            fops.iter().filter_map(|(fop, _)| if let Fop::Open { gfid, .. } | Fop::Read { gfid, .. } = fop { Some(*gfid) } else { None });
-        let read = read.filter(|gfid| self.watched.has(*gfid) && is_old(*gfid)).map(|gfid| Mark::Read(Some(gfid)));
+        let read = read_files(fops).filter(|gfid| self.watched.has(*gfid) && is_old(*gfid)).map(|gfid| Mark::Read(Some(gfid)));
         objects.chain(names.map(|(dir, name)| Mark::Name(dir, name))).chain(read).collect()
     }
 

@@ -1,8 +1,9 @@
 //! The roster's part in a request: it waits for absent members, records changes for revoked ones, and checks their deferred changes.
 
-use super::conflicts::{Mark, dependents};
+use super::conflicts::dependents;
 use super::revocations::Revocation;
 use super::store::WriteQueue;
+use super::unreported::Blocker;
 use crate::admission::Admission;
 use crate::brick::BrickServer;
 use brickraft_brick::replica::{ReplicaError, changes};
@@ -25,7 +26,7 @@ pub(crate) struct Fence {
 
 impl BrickServer {
     /// A session that a request has to wait for, although the lease table does not say so. `None` stands for all buckets.
-    pub(crate) fn roster_blocker(&self, session: u64, changes: bool, buckets: Option<impl Iterator<Item = Bucket> + Clone>) -> Option<u64> {
+    pub(crate) fn roster_blocker(&self, session: u64, changes: bool, buckets: Option<impl Iterator<Item = Bucket>>) -> Option<Blocker> {
         let mut roster = self.roster.get()?;
         roster.recall_group(|holder| holder != session).inspect(|holder| self.roster.ask_to_renew(*holder));
         roster.blocker(now(), session, changes, buckets)
@@ -37,7 +38,7 @@ impl BrickServer {
     }
 
     pub(crate) fn has_revocations(&self) -> bool {
-        self.roster.get().is_some_and(|roster| !roster.revocations.0.is_empty())
+        self.roster.get().is_some_and(|roster| !roster.revocations.is_empty())
     }
 
     fn object_behind(&self, parent: Gfid, name: &Bytes) -> Option<Gfid> {
@@ -49,14 +50,8 @@ impl BrickServer {
 
     /// Adds a request's changes and reads to the revocations of other sessions. It must not run before the returned serial number is committed.
     pub(crate) fn track_changes(&self, session: u64, footprint: &Footprint, fops: &[(&Fop, usize)]) -> Option<u64> {
-        let (roster, mut serial) = (&mut *self.roster.get()?, 0);
-        for (_, revocation) in roster.revocations.0.iter_mut().filter(|((revoked, _), _)| *revoked != session) {
-            let marks = revocation.changes.marks_of(footprint, fops, &|dir, name| self.object_behind(dir, name));
-            if !marks.is_empty() || revocation.changes.is_everything() {
-                revocation.mark(&mut roster.queue, marks);
-                serial = serial.max(revocation.serial);
-            }
-        }
+        let roster = &mut *self.roster.get()?;
+        let serial = roster.revocations.track(&mut roster.queue, session, (footprint, fops), &|dir, name| self.object_behind(dir, name));
         (serial > roster.queue.committed).then_some(serial)
     }
 
@@ -75,16 +70,12 @@ impl BrickServer {
     pub(crate) fn fence(&self, session: u64, conditions: Conditions) -> Option<Fence> {
         let roster = self.roster.get().filter(|_| !LeaseMutation::IgnoreRevocation.is_on())?;
         let origin = conditions.replay_of.unwrap_or_else(|| roster.store.group());
-        roster.revocations.0.contains_key(&(session, origin)).then_some(Fence {
-            session,
-            origin,
-            is_replay: conditions.replay_of.is_some(),
-        })
+        roster.revocations.get((session, origin)).is_some().then_some(Fence { session, origin, is_replay: conditions.replay_of.is_some() })
     }
 
     fn with_revocation<T>(&self, fence: Fence, work: impl FnOnce(&mut Revocation, &mut WriteQueue) -> T) -> Result<T, ReplicaError> {
         let roster = &mut *self.roster.get().ok_or(ReplicaError::Busy)?;
-        Ok(work(roster.revocations.0.get_mut(&(fence.session, fence.origin)).ok_or(ReplicaError::Busy)?, &mut roster.queue))
+        Ok(work(roster.revocations.get_mut((fence.session, fence.origin)).ok_or(ReplicaError::Busy)?, &mut roster.queue))
     }
 
     /// Refuses a deferred operation that conflicts. The core must get it without a wait in between.
@@ -93,19 +84,18 @@ impl BrickServer {
         if known.flatten().ok_or(ReplicaError::Busy)? || !(changes(fop) || fence.is_replay) {
             return Ok(());
         }
-        self.with_revocation(fence, |revocation, queue| {
-            if revocation.changes.conflicts(fop, len, &|dir, name| self.object_behind(dir, name)) {
-                return Err(ReplicaError::Errno(CONFLICT));
-            }
-            if let Some((_, gfid)) = fop.creates() {
-                revocation.mark(queue, vec![Mark::Watch(gfid)]);
-                // It may be the retry of an old creation.
-                if self.core(|core| core.look(&Fop::GetAttr { gfid })) == Some(Some(Err(Errno::ENOENT))) {
-                    revocation.changes.note_private(gfid);
-                }
-            }
-            Ok(())
-        })?
+        if self
+            .with_revocation(fence, |revocation, _| revocation.changes.conflicts(fop, len, &|dir, name| self.object_behind(dir, name)))?
+        {
+            return Err(ReplicaError::Errno(CONFLICT));
+        }
+        if let Some((_, gfid)) = fop.creates() {
+            // It may be the retry of an old creation.
+            let is_new = self.core(|core| core.look(&Fop::GetAttr { gfid })) == Some(Some(Err(Errno::ENOENT)));
+            let roster = &mut *self.roster.get().ok_or(ReplicaError::Busy)?;
+            roster.revocations.watch(&mut roster.queue, (fence.session, fence.origin), gfid, is_new);
+        }
+        Ok(())
     }
 
     /// A deferred operation has failed. If that is a conflict, its dependents are fenced too before the mount hears of it.

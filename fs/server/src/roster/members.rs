@@ -4,6 +4,7 @@ use super::conflicts::{Mark, Watched};
 use super::heartbeats::HeartbeatTable;
 use super::revocations::Revocations;
 use super::store::{BATCH_RECORDS_MAX, SessionStore, WriteQueue, member_prefix};
+use super::unreported::{Blocker, Unreported};
 use brickraft_driver::mutation::LeaseMutation;
 use brickraft_driver::random;
 use brickraft_vocabulary::fop::Bucket;
@@ -43,17 +44,6 @@ pub(super) struct Terms {
     pub may_lease: bool,
     pub is_only_mount: bool,
     pub hears_recalls: bool,
-}
-
-/// What a member holds, if the lease table does not say it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Unlisted {
-    /// The exclusive lease.
-    Group,
-    /// That lease, and it has been asked for a report.
-    Recalled,
-    /// The leases of an earlier primary.
-    Inherited,
 }
 
 #[derive(Debug)]
@@ -113,7 +103,11 @@ pub(super) struct Roster {
     pub revocations: Revocations,
     heartbeats: Arc<HeartbeatTable>,
     members: BTreeMap<u64, Member>,
-    unlisted: BTreeMap<u64, Unlisted>,
+    /// The holder of the exclusive lease, which the lease table does not list.
+    exclusive: Option<u64>,
+    unreported: Unreported,
+    /// Those of them that an earlier primary has left.
+    absentees: BTreeSet<u64>,
     /// Until when the kernels of members that have reported may use their caches.
     cached: BTreeMap<u64, Instant>,
 }
@@ -126,9 +120,18 @@ impl Roster {
             Some((u64::from_str_radix(key, 16).ok()?, Member::new(record, 0, since)))
         };
         let members: BTreeMap<_, _> = records.iter().filter_map(member).collect();
-        let unlisted = members.keys().map(|session| (*session, Unlisted::Inherited)).collect();
-        let (queue, revocations, cached) = Default::default();
-        Self { store, queue, revocations, heartbeats, members, unlisted, cached }
+        let absentees: BTreeSet<_> = members.keys().copied().collect();
+        let (queue, revocations, exclusive, unreported, cached) = Default::default();
+        let mut roster = Self { store, queue, revocations, heartbeats, members, exclusive, unreported, absentees, cached };
+        roster.absentees.clone().into_iter().for_each(|session| roster.await_report(session));
+        roster
+    }
+
+    /// Makes requests wait for a member whose lease is no longer extended.
+    fn await_report(&mut self, session: u64) {
+        if let Some(member) = self.members.get(&session) {
+            self.unreported.insert(session, member.record.scope.clone(), member.heard + member.lease);
+        }
     }
 
     /// Enrols the sessions that were active when the volume was upgraded, each with whether it may have the exclusive lease.
@@ -137,7 +140,12 @@ impl Roster {
             let record = Record { timeout, scope: WriteScope::Group, ..Record::default() };
             let serial = self.queue.put(self.key(session), &record);
             self.members.insert(session, Member { is_active: true, ..Member::new(record, serial, now) });
-            self.unlisted.extend(is_exclusive.then_some((session, Unlisted::Recalled)));
+            if is_exclusive {
+                self.absentees.remove(&session);
+            }
+            if is_exclusive || self.unreported.contains(session) {
+                self.await_report(session);
+            }
             table.set_liveness(now, session, Liveness::Active);
         }
     }
@@ -152,7 +160,7 @@ impl Roster {
 
     /// Whether members of an earlier primary have neither returned nor expired.
     pub fn has_absentees(&self) -> bool {
-        self.unlisted.values().any(|held| *held == Unlisted::Inherited)
+        !self.absentees.is_empty()
     }
 
     pub fn may_defer(&self, session: u64) -> bool {
@@ -173,11 +181,11 @@ impl Roster {
         if request.previous != 0 && !request.scope.is_empty() && !self.members.contains_key(&session) {
             match &request.report {
                 Some(report) if !report.unconfirmed.is_empty() => self.revoke_unknown(session),
-                None if !self.revocations.0.contains_key(&own) => return Err(SessionReply::Recalled(request.previous)),
+                None if self.revocations.get(own).is_none() => return Err(SessionReply::Recalled(request.previous)),
                 _ => {}
             }
         }
-        if let Some(revocation) = self.revocations.0.get(&own) {
+        if let Some(revocation) = self.revocations.get(own) {
             if request.previous != revocation.id || request.report.as_ref().is_none_or(|report| !report.unconfirmed.is_empty()) {
                 return Err(SessionReply::Recalled(revocation.id));
             }
@@ -194,8 +202,9 @@ impl Roster {
         if request.previous != member.id {
             record.scope.add(&member.record.scope);
         } else if let Some(report) = &request.report
-            && self.unlisted.remove(&session).is_some()
+            && (self.unreported.remove(session) || self.exclusive.take_if(|holder| *holder == session).is_some())
         {
+            self.absentees.remove(&session);
             self.cached.extend((!report.cached.is_zero()).then(|| (session, now + report.cached.min(ALONE) + 2 * MARGIN)));
             (member.heard, member.is_active, member.earlier_absence) = (now, true, Duration::ZERO);
             table.inherit(now, session, &report.unconfirmed);
@@ -206,17 +215,21 @@ impl Roster {
         let old = std::mem::replace(&mut member.record, record);
         let scope = if member.record.scope.contains(&old.scope) { old.scope } else { WriteScope::default() };
         member.durable = (old.timeout == terms.timeout).then_some(Record { scope, ..old });
-        member.serial = self.queue.put(key, &member.record);
-        Ok(member.serial)
+        let serial = self.queue.put(key, &member.record);
+        member.serial = serial;
+        if self.unreported.contains(session) {
+            self.await_report(session);
+        }
+        Ok(serial)
     }
 
     /// A session has deferred changes that no record covers, because the store was restored or the volume upgraded in its absence.
     /// Nobody has tracked what changed meanwhile, so everything conflicts.
     pub fn revoke_unknown(&mut self, session: u64) {
         let own = (session, self.store.group());
-        if !self.revocations.0.contains_key(&own) {
+        if self.revocations.get(own).is_none() {
             self.revocations.add(&mut self.queue, own, Watched::default());
-            self.revocations.0.entry(own).and_modify(|new| new.mark(&mut self.queue, vec![Mark::Everything]));
+            self.revocations.get_mut(own).into_iter().for_each(|new| new.mark(&mut self.queue, vec![Mark::Everything]));
         }
     }
 
@@ -227,7 +240,7 @@ impl Roster {
             self.recall_group(|holder| holder == session);
         }
         let Some(member) = self.members.get_mut(&session) else { return SessionReply::Later };
-        if self.unlisted.get(&session).is_some_and(|held| *held != Unlisted::Group) {
+        if self.unreported.contains(session) {
             return SessionReply::Recalled(member.id);
         }
         let is_saved = member.serial <= self.queue.committed;
@@ -246,7 +259,7 @@ impl Roster {
         if !terms.may_lease {
             table.recall_all(session);
         }
-        self.unlisted.extend(terms.is_only_mount.then_some((session, Unlisted::Group)));
+        self.exclusive = terms.is_only_mount.then_some(session).or(self.exclusive);
         let term = table.set_liveness(now, session, Liveness::Active);
         let term = (!terms.is_only_mount).then_some(term);
         SessionReply::Granted(Grant { id: member.id, term, scope, timeout, has_projects: terms.has_projects })
@@ -254,9 +267,9 @@ impl Roster {
 
     /// Recalls the exclusive lease from a session that `is_meant`, and returns that.
     pub fn recall_group(&mut self, is_meant: impl Fn(u64) -> bool) -> Option<u64> {
-        let (&holder, held) = self.unlisted.iter_mut().next().filter(|(holder, held)| **held == Unlisted::Group && is_meant(**holder))?;
-        *held = Unlisted::Recalled;
+        let holder = self.exclusive.take_if(|holder| is_meant(*holder))?;
         self.stop_extending(holder);
+        self.await_report(holder);
         Some(holder)
     }
 
@@ -272,14 +285,14 @@ impl Roster {
     }
 
     /// Another session that may have cached or deferred something which the lease table does not show. `None` stands for any bucket.
-    pub fn blocker(&self, now: Instant, session: u64, changes: bool, buckets: Option<impl Iterator<Item = Bucket> + Clone>) -> Option<u64> {
-        let blocks = |Member { record: Record { scope, .. }, heard, lease, .. }: &Member| {
-            let is_in_scope = || buckets.clone().is_none_or(|mut buckets| buckets.any(|bucket| scope.has(bucket)));
-            (changes && (now < *heard + *lease || *scope == WriteScope::Group)) || (!scope.is_empty() && is_in_scope())
+    /// Its exclusive lease must have been [recalled](Self::recall_group).
+    pub fn blocker(&self, now: Instant, session: u64, changes: bool, buckets: Option<impl Iterator<Item = Bucket>>) -> Option<Blocker> {
+        let cached = || {
+            let (other, until) = self.cached.iter().find(|(other, until)| **other != session && now < **until)?;
+            Some(Blocker { session: *other, until: Some(*until), changed: None })
         };
-        let unlisted = self.unlisted.keys().filter(|other| **other != session && self.members.get(other).is_some_and(blocks));
-        let cached = self.cached.iter().filter(|(other, until)| changes && **other != session && now < **until).map(|(other, _)| other);
-        unlisted.chain(cached).next().copied().filter(|_| !LeaseMutation::IgnoreRoster.is_on())
+        let blocker = self.unreported.blocker(now, session, changes, buckets).or_else(|| changes.then(cached)?);
+        blocker.filter(|_| !LeaseMutation::IgnoreRoster.is_on())
     }
 
     /// A session gives up the grant with this id, or else ends.
@@ -296,7 +309,9 @@ impl Roster {
     fn remove(&mut self, now: Instant, table: &mut LeaseTable, session: u64) {
         self.heartbeats.close(session);
         self.members.remove(&session);
-        self.unlisted.remove(&session);
+        self.exclusive.take_if(|holder| *holder == session);
+        self.unreported.remove(session);
+        self.absentees.remove(&session);
         self.queue.delete(self.key(session));
         table.set_liveness(now, session, Liveness::Timed);
     }
@@ -346,10 +361,9 @@ impl Roster {
     /// It writes one batch at most, and none to a store that is behind.
     fn record_absences(&mut self, now: Instant) {
         let is_due = |member: &Member| member.silence(now) >= ABSENCE_MIN.max(member.record.absence + ABSENCE_STEP);
-        let absent =
-            self.unlisted.iter().filter(|(session, held)| **held == Unlisted::Inherited && self.members.get(session).is_some_and(is_due));
+        let absent = self.absentees.iter().filter(|session| self.members.get(session).is_some_and(is_due));
         let room = if self.queue.last() == self.queue.committed { BATCH_RECORDS_MAX } else { 0 };
-        for session in absent.map(|(session, _)| *session).take(room).collect::<Vec<_>>() {
+        for session in absent.copied().take(room).collect::<Vec<_>>() {
             let key = self.key(session);
             self.members.entry(session).and_modify(|member| {
                 (member.record.absence, member.durable) = (member.silence(now), None);
@@ -362,7 +376,7 @@ impl Roster {
         let (written, mut watched) = (table.revoke_session(now, session), Watched::default());
         let ranges = |buckets: &BTreeSet<Bucket>| buckets.iter().map(|bucket| bucket.0..=bucket.0).collect();
         watched.buckets = match &self.members[&session].record.scope {
-            scope if !scope.is_empty() && !self.unlisted.contains_key(&session) => {
+            scope if !scope.is_empty() && !self.unreported.contains(session) && self.exclusive != Some(session) => {
                 let is_listed = written.len() <= WATCHED_OBJECTS_MAX;
                 watched.objects = written.iter().filter_map(|scope| scope.object.filter(|_| is_listed)).collect();
                 ranges(&written.iter().filter(|scope| !is_listed || scope.object.is_none()).map(|scope| scope.bucket).collect())

@@ -14,6 +14,7 @@ mod members;
 mod revocations;
 mod store;
 mod tenure;
+mod unreported;
 
 pub(crate) use fencing::Fence;
 pub use heartbeats::HeartbeatTable;

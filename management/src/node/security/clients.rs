@@ -39,6 +39,8 @@ pub struct Clients {
     names: Names,
     /// Closed connections stay until the list is next read.
     connections: RefCell<Vec<(Rc<Client>, Weak<Rights>)>>,
+    /// Those without a key, by session. Closed ones stay until the next check of all connections.
+    keyless: RefCell<BTreeMap<u64, Vec<Weak<Rights>>>>,
     keys: RefCell<SessionKeys>,
     /// The sessions of 0.2.0 mounts. They greet like 0.3.0, so the bricks' threads recognize them by their features.
     level_2_sessions: watch::Sender<BTreeSet<u64>>,
@@ -58,8 +60,8 @@ struct Client {
 impl Clients {
     /// Follows the options of all volumes from now on.
     pub fn start(cluster: Cluster, flow_control: Arc<FlowControl>) -> Rc<Self> {
-        let (names, connections, keys, level_2_sessions) = Default::default();
-        let this = Rc::new(Self { cluster, flow_control, names, connections, keys, level_2_sessions });
+        let (names, connections, keyless, keys, level_2_sessions) = Default::default();
+        let this = Rc::new(Self { cluster, flow_control, names, connections, keyless, keys, level_2_sessions });
         task::spawn(this.clone().run_watching(this.cluster.services(), Some(this.cluster.changes())));
         this
     }
@@ -150,9 +152,8 @@ impl Clients {
                 return Err(io::ErrorKind::PermissionDenied.into());
             }
             KeyCheck::FirstWithKey => {
-                let connections = self.connections.borrow();
-                let without_key = connections.iter().filter(|(client, _)| client.session == session && !client.has_key);
-                without_key.filter_map(|(_, rights)| rights.upgrade()).for_each(|rights| rights.disconnect());
+                let keyless = self.keyless.borrow_mut().remove(&session).unwrap_or_default();
+                keyless.iter().filter_map(Weak::upgrade).for_each(|rights| rights.disconnect());
             }
             KeyCheck::Accepted => {}
         }
@@ -161,6 +162,9 @@ impl Clients {
             Rc::new(Client { brick, session, has_key: key.is_some(), level, caller: caller.clone(), since: brickraft_driver::wall() });
         // Before the first wait, so that a change of the options finds it.
         self.connections.borrow_mut().push((client.clone(), Arc::downgrade(&rights)));
+        if key.is_none() {
+            self.keyless.borrow_mut().entry(session).or_default().push(Arc::downgrade(&rights));
+        }
         let view = self.cluster.view();
         if let Some(volume) = volume_of(&view, brick) {
             rights.set_squash(squash(volume, session));
@@ -283,6 +287,10 @@ impl Worker for Rc<Clients> {
     async fn work(&mut self) -> Result<Progress> {
         let sessions: BTreeSet<u64> = self.connected().iter().map(|(client, _)| client.session).collect();
         self.level_2_sessions.send_modify(|known| known.retain(|session| sessions.contains(session)));
+        self.keyless.borrow_mut().retain(|_, connections| {
+            connections.retain(|rights| rights.strong_count() > 0);
+            !connections.is_empty()
+        });
         self.keys.borrow_mut().expire(now(), sessions.iter().copied());
         self.update_rights(&self.cluster.view()).await;
         Ok(Progress::Idle)
