@@ -11,7 +11,8 @@ use std::os::unix::fs::FileExt;
 /// Their names fill several blocks of a directory.
 const FILES: u8 = 250;
 
-fn renames_and_removals_succeed(mkfs: &str) {
+/// With `replaces`, open files are removed by renames over them.
+fn renames_and_removals_succeed(mkfs: &str, replaces: bool) {
     let dir = tempfile::tempdir().expect("make a directory");
     let disk = Unmount(dir.path().join("disk"));
     let script = r#"cd "$0"; truncate -s 300M image; $1 -q image; mount --mkdir -o loop image disk"#;
@@ -21,7 +22,7 @@ fn renames_and_removals_succeed(mkfs: &str) {
     assert!(store.intact());
     let gfid = |number| Gfid::in_bucket(Gfid::ROOT.bucket(), [number; 14]);
     let open = |number| Gfid::in_bucket(Gfid::ROOT.bucket(), std::array::from_fn(|at| if at == 0 { 0 } else { number }));
-    // A new primary takes all files for open.
+    // A new primary treats all files as open.
     (1..=FILES).for_each(|number| store.keep_orphan(open(number), true).expect("open"));
     let mut apply = |fop| store.apply(&fop, &OpCtx { time: TimeSpec::default() }).map(drop);
     let create = |name: String, gfid| Fop::Create { parent: Gfid::ROOT, name: name.into(), gfid, mode: 0o644, uid: 0, gid: 0, open: false };
@@ -45,18 +46,23 @@ fn renames_and_removals_succeed(mkfs: &str) {
     for number in 1..=FILES {
         let (name, new_name) = (number.to_string().into(), format!("{}.{}", gfid(number), gfid(FILES + 1)).into());
         assert_eq!(apply(Fop::Rename { parent: Gfid::ROOT, name, new_parent: Gfid::FAR, new_name, flags: 0 }), Ok(()), "file {number}");
-        assert_eq!(apply(Fop::Unlink { parent: Gfid::ROOT, name: format!("open{number}").into() }), Ok(()), "open file {number}");
+        let (parent, name) = (Gfid::ROOT, format!("open{number}").into());
+        let removal = match replaces {
+            true => Fop::Rename { parent, name, new_parent: parent, new_name: "open1".into(), flags: 0 },
+            false => Fop::Unlink { parent, name },
+        };
+        assert_eq!(apply(removal), Ok(()), "open file {number}");
     }
 }
 
 #[test]
 fn a_full_ext4_finishes_renames_between_buckets_and_removes_open_files() {
-    renames_and_removals_succeed("mkfs.ext4 -b 4096 -m 0");
+    [false, true].into_iter().for_each(|replaces| renames_and_removals_succeed("mkfs.ext4 -b 4096 -m 0", replaces));
 }
 
 #[test]
 fn a_full_xfs_finishes_renames_between_buckets_and_removes_open_files() {
-    renames_and_removals_succeed("mkfs.xfs");
+    [false, true].into_iter().for_each(|replaces| renames_and_removals_succeed("mkfs.xfs", replaces));
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! Disk space that a brick keeps for finishing renames between buckets, and for removing files that may be open.
+//! Disk space that a brick keeps for finishing renames between buckets, and for removing or replacing files that may be open.
 //!
 //! Such a rename locks its names until each group has applied it, and that takes new directory entries. If a full disk refused them, the
-//! names could be neither read nor removed. An open file needs a new entry too, as an orphan, and a new primary takes all files for open.
+//! names could be neither read nor removed. An open file needs a new entry too, as an orphan, and a new primary treats all files as open.
 //!
 //! The space belongs to a nameless file, so it is not part of the brick's format, and is free once the brick is closed.
 
@@ -23,10 +23,13 @@ pub struct Ballast {
 }
 
 impl Ballast {
-    /// Whether `fop` may use the space. Removals leave half of it, since one that fails locks nothing.
+    /// Whether `fop` may use the space. Removals leave half of it, since one that fails locks nothing. Other renames may only add
+    /// a name, so they leave a quarter more for removals.
     fn covers(&self, fop: &Fop) -> bool {
         match fop {
-            Fop::Rename { parent, new_parent, .. } => [parent, new_parent].iter().any(|dir| matches!(**dir, Gfid::FAR | Gfid::INTENTS)),
+            Fop::Rename { parent, new_parent, .. } => {
+                [parent, new_parent].iter().any(|dir| matches!(**dir, Gfid::FAR | Gfid::INTENTS)) || self.bytes > BYTES / 4 * 3
+            }
             Fop::Unlink { .. } | Fop::Leave { .. } => self.bytes > BYTES / 2,
             _ => false,
         }
