@@ -2,12 +2,9 @@
 //! made [wide](super::wide) long before it fills its group, so that its readers and writers use all groups.
 
 use super::Placement;
-use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
-use brickraft_vocabulary::lru::Lru;
+use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::translator::Translator;
-use std::collections::BTreeSet;
 
 /// The least mean size of its files.
 const FILE_BYTES_MIN: u64 = 256 << 10;
@@ -16,66 +13,34 @@ const OBJECTS_MAX: usize = if cfg!(test) { 64 } else { 4096 };
 const BYTES_MIN: u64 = OBJECTS_MAX as u64 * FILE_BYTES_MIN;
 /// A mount weighs it whenever it has written so much after creating files in this one directory.
 const RUN_BYTES: u64 = BYTES_MIN / 16;
-/// Buckets that are tracked, and directories that wait to be weighed.
-const TRACKED_MAX: usize = 1024;
 
 /// The latest new files of a bucket, as far as they are in one directory.
-#[derive(Clone, Copy)]
-struct Run {
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Run {
     dir: Gfid,
     files: u64,
     bytes: u64,
 }
 
-struct State {
-    runs: Lru<Bucket, Run>,
-    candidates: BTreeSet<Gfid>,
-}
-
-/// See the module's text.
-pub(super) struct DataSets(Mutex<State>);
-
-impl Default for DataSets {
-    fn default() -> Self {
-        Self(Mutex::new(State { runs: Lru::new(TRACKED_MAX), candidates: BTreeSet::new() }))
-    }
-}
-
-impl DataSets {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("no panic holds it")
+impl Run {
+    /// The run after another file was created in `dir`.
+    pub(super) fn with_file(run: Option<Self>, dir: Gfid) -> Self {
+        run.filter(|run| run.dir == dir).map_or(Self { dir, files: 1, bytes: 0 }, |run| Self { files: run.files + 1, ..run })
     }
 
-    /// An operation was carried out, with so many bytes.
-    pub(super) fn note(&self, fop: &Fop, bytes: usize) {
-        match *fop {
-            Fop::Create { parent, gfid, .. } if parent != Gfid::FAR => {
-                let runs = &mut self.state().runs;
-                let run = runs.get(gfid.bucket()).filter(|run| run.dir == parent).unwrap_or(Run { dir: parent, files: 0, bytes: 0 });
-                runs.put(gfid.bucket(), Run { files: run.files + 1, ..run });
-            }
-            Fop::Write { gfid, .. } | Fop::Append { gfid } => {
-                let State { runs, candidates } = &mut *self.state();
-                let Some(run) = runs.get(gfid.bucket()).map(|run| Run { bytes: run.bytes + bytes as u64, ..run }) else { return };
-                if run.bytes < RUN_BYTES {
-                    return runs.put(gfid.bucket(), run);
-                }
-                runs.remove(gfid.bucket());
-                // One file with much data may be a database's.
-                if run.files > 1 && run.bytes / run.files >= FILE_BYTES_MIN && candidates.len() < TRACKED_MAX {
-                    candidates.insert(run.dir);
-                }
-            }
-            _ => {}
-        }
+    /// Counts a write. A run that is long enough ends, and returns its directory if that may be a data set.
+    pub(super) fn note_write(run: &mut Option<Self>, bytes: u64) -> Option<Gfid> {
+        run.as_mut()?.bytes += bytes;
+        let ended = run.take_if(|run| run.bytes >= RUN_BYTES)?;
+        // One file with much data may be a database's.
+        (ended.files > 1 && ended.bytes / ended.files >= FILE_BYTES_MIN).then_some(ended.dir)
     }
 }
 
 impl<V: Translator> Placement<V> {
     /// Weighs the directories that may have become data sets.
     pub(super) fn spread_data_sets(&self, caller: &Caller) {
-        let candidates = std::mem::take(&mut self.history.data_sets.state().candidates);
-        for dir in candidates.into_iter().filter(|dir| self.is_wide(caller, *dir) == Ok(None)) {
+        for dir in self.history.wide.take_data_sets().into_iter().filter(|dir| self.is_wide(caller, *dir) == Ok(None)) {
             let objects = self.router.object_pages(caller, dir.bucket()).map_while(Result::ok).flatten().take(OBJECTS_MAX);
             if self.disk_usage(caller, &objects.collect::<Vec<_>>()) >= BYTES_MIN {
                 self.widen(caller, dir);

@@ -1,5 +1,6 @@
 //! Chooses the bucket of each new file, directory and chunk.
 
+mod by_bucket;
 pub(super) mod capacity;
 mod data_sets;
 mod subtrees;
@@ -14,7 +15,6 @@ use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid};
 use brickraft_vocabulary::stripe::{StripeOp, UNIT};
 use brickraft_vocabulary::translator::Translator;
 use capacity::Capacity;
-use data_sets::DataSets;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -31,13 +31,12 @@ const STRIDE: u16 = 40_503;
 pub(crate) struct History {
     subtrees: Subtrees,
     wide: Wide,
-    data_sets: DataSets,
     writers: Mutex<Writers>,
 }
 
 impl Default for History {
     fn default() -> Self {
-        Self { subtrees: Subtrees::default(), wide: Wide::default(), data_sets: DataSets::default(), writers: Mutex::new(Writers::new()) }
+        Self { subtrees: Subtrees::default(), wide: Wide::default(), writers: Mutex::new(Writers::new()) }
     }
 }
 
@@ -49,7 +48,6 @@ impl History {
     /// A group has executed an operation with so many `bytes` of data.
     pub(super) fn note(&self, fop: &Fop, bytes: usize, group: usize) {
         self.wide.note(fop, bytes);
-        self.data_sets.note(fop, bytes);
         self.subtrees.note(fop, bytes);
         match *fop {
             Fop::Create { parent, gfid, open: true, .. } if parent != Gfid::FAR => self.writers().created(gfid, parent, group),

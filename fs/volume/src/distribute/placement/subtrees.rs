@@ -9,6 +9,7 @@
 //! What the bricks have in that bucket then counts against the budget, so no number of such runs makes it large.
 
 use super::Placement;
+use super::by_bucket::ByBucket;
 use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
@@ -18,7 +19,7 @@ use brickraft_vocabulary::lru::Lru;
 use brickraft_vocabulary::translator::Translator;
 use std::time::{Duration, Instant};
 
-/// Subtrees that a mount fills at a time.
+/// Subtrees that a mount fills at a time, in each shard.
 const SUBTREES_MAX: usize = 1024;
 /// Directories stay in a subtree until it has this weight, or this age.
 const WEIGHT_MAX: u64 = 256 << 20;
@@ -33,29 +34,25 @@ const PAUSE_MAX: Duration = Duration::from_millis(25);
 /// See the module's text.
 pub(super) struct Subtrees {
     /// Since when each is being filled, and its weight.
-    filled: Mutex<Lru<Bucket, (Instant, u64)>>,
+    filled: ByBucket<Lru<Bucket, (Instant, u64)>>,
     /// When a directory has last left each bucket, and how many have left it in a burst.
     bursts: Mutex<Lru<Bucket, (Instant, u32)>>,
 }
 
 impl Default for Subtrees {
     fn default() -> Self {
-        Self { filled: Mutex::new(Lru::new(SUBTREES_MAX)), bursts: Mutex::new(Lru::new(SUBTREES_MAX)) }
+        Self { filled: ByBucket::new(|| Lru::new(SUBTREES_MAX)), bursts: Mutex::new(Lru::new(SUBTREES_MAX)) }
     }
 }
 
 impl Subtrees {
-    fn all(&self) -> MutexGuard<'_, Lru<Bucket, (Instant, u64)>> {
-        self.filled.lock().expect("no panic holds it")
-    }
-
     fn bursts(&self) -> MutexGuard<'_, Lru<Bucket, (Instant, u32)>> {
         self.bursts.lock().expect("no panic holds it")
     }
 
     /// A mkdir that `began` then has created `dir` in a bucket other than its parent's.
     pub(super) fn begin(&self, parent: Gfid, dir: Gfid, began: Instant) {
-        self.all().put(dir.bucket(), (driver::now(), 0));
+        self.filled.of(dir.bucket()).put(dir.bucket(), (driver::now(), 0));
         let mut bursts = self.bursts();
         // A single pause may be the scheduler's.
         let next = |(last, count): (Instant, u32)| if began < last + PAUSE_MAX { count.saturating_add(1) } else { count / 2 };
@@ -65,7 +62,7 @@ impl Subtrees {
 
     /// The weight of a subtree that is being filled.
     fn weight(&self, bucket: Bucket) -> Option<u64> {
-        self.all().get(bucket).filter(|(began, _)| driver::since(*began) < AGE_MAX).map(|(_, weight)| weight)
+        self.filled.of(bucket).get(bucket).filter(|(began, _)| driver::since(*began) < AGE_MAX).map(|(_, weight)| weight)
     }
 
     fn is_in_burst(&self, bucket: Bucket) -> bool {
@@ -80,7 +77,7 @@ impl Subtrees {
             Fop::Fallocate { gfid, len, .. } => (gfid, *len),
             _ => return,
         };
-        let mut all = self.all();
+        let mut all = self.filled.of(gfid.bucket());
         if let Some((began, before)) = all.get(gfid.bucket()) {
             all.put(gfid.bucket(), (began, before.saturating_add(weight)));
         }
@@ -97,7 +94,7 @@ impl<V: Translator> Placement<V> {
         if subtrees.weight(bucket).is_none() && subtrees.is_in_burst(bucket) {
             caller.waits()?;
             let weight = caller.within(OPTIONAL, || self.weigh_subtree(caller, bucket));
-            subtrees.all().put(bucket, (driver::now(), weight.unwrap_or(WEIGHT_MAX)));
+            subtrees.filled.of(bucket).put(bucket, (driver::now(), weight.unwrap_or(WEIGHT_MAX)));
         }
         Ok(subtrees.weight(bucket).is_some_and(|weight| weight < WEIGHT_MAX))
     }

@@ -11,7 +11,9 @@
 //! a stat and an rmdir would ask all groups. What fills disks is not names. The price is a second request for each such file.
 
 use super::Placement;
+use super::by_bucket::ByBucket;
 use super::capacity::FRESH;
+use super::data_sets::Run;
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
@@ -39,17 +41,20 @@ struct Grown {
     bytes: u64,
     /// `bytes` at the last check. A bucket that has not changed since costs no request, or its group would never become idle.
     checked: Option<u64>,
+    run: Option<Run>,
+    /// The directory that waits to be weighed as a data set.
+    data_set: Option<Gfid>,
 }
 
 /// See the module's text.
 pub(crate) struct Wide {
     known: Mutex<Lru<Gfid, (Instant, Option<bool>)>>,
-    grown: Mutex<BTreeMap<Bucket, Grown>>,
+    grown: ByBucket<BTreeMap<Bucket, Grown>>,
 }
 
 impl Default for Wide {
     fn default() -> Self {
-        Self { known: Mutex::new(Lru::new(KNOWN_MAX)), grown: Mutex::default() }
+        Self { known: Mutex::new(Lru::new(KNOWN_MAX)), grown: ByBucket::new(BTreeMap::new) }
     }
 }
 
@@ -61,20 +66,25 @@ impl Wide {
 
     /// The buckets that have changed since the last call. One that was only written to waits for its next new file.
     fn take_changed(&self) -> Vec<(Bucket, Grown)> {
-        let mut all = self.grown.lock().expect("no panic holds it");
         let changed = |(bucket, grown): (&Bucket, &mut Grown)| {
             (grown.checked.replace(grown.bytes) != Some(grown.bytes)).then(|| (*bucket, grown.clone()))
         };
-        all.iter_mut().filter(|(_, grown)| !grown.dirs.is_empty()).filter_map(changed).collect()
+        let shards = self.grown.shards();
+        shards.flat_map(|mut all| Vec::from_iter(all.iter_mut().filter(|(_, grown)| !grown.dirs.is_empty()).filter_map(changed))).collect()
+    }
+
+    /// The directories that may have become data sets since the last call.
+    pub(super) fn take_data_sets(&self) -> Vec<Gfid> {
+        self.grown.shards().flat_map(|mut all| Vec::from_iter(all.values_mut().filter_map(|grown| grown.data_set.take()))).collect()
     }
 
     /// An operation was carried out, with so many bytes.
     pub(crate) fn note(&self, fop: &Fop, bytes: usize) {
         match fop {
             Fop::Create { parent, gfid, .. } if *parent != Gfid::FAR => {
-                let mut grown = self.grown.lock().expect("no panic holds it");
-                let Grown { dirs, checked, .. } = grown.entry(gfid.bucket()).or_default();
-                *checked = None;
+                let mut grown = self.grown.of(gfid.bucket());
+                let Grown { dirs, checked, run, .. } = grown.entry(gfid.bucket()).or_default();
+                (*checked, *run) = (None, Some(Run::with_file(*run, *parent)));
                 if dirs.insert(*parent) && dirs.len() > DIRS_MAX {
                     dirs.pop_first();
                 }
@@ -82,7 +92,10 @@ impl Wide {
             // Asking would make the directory's first file wait for all deferred changes.
             Fop::MkDir { gfid, .. } => self.learn(*gfid, None),
             Fop::Write { gfid, .. } | Fop::Append { gfid } => {
-                self.grown.lock().expect("no panic holds it").entry(gfid.bucket()).or_default().bytes += bytes as u64;
+                let mut all = self.grown.of(gfid.bucket());
+                let grown = all.entry(gfid.bucket()).or_default();
+                grown.bytes += bytes as u64;
+                grown.data_set = Run::note_write(&mut grown.run, bytes as u64).or(grown.data_set);
             }
             // Names that somebody gives this attribute by hand count at once on his mount.
             Fop::SetXattr { gfid, name, value, .. } if name == XATTR_SPREAD => self.learn(*gfid, Some(value == "1")),
@@ -109,13 +122,13 @@ impl<V: Translator> Placement<V> {
             let room = self.capacity.bytes(home(bucket)).unwrap_or(u64::MAX);
             if bytes < room / WEIGH {
                 // Who makes no more files there need not be followed.
-                let mut all = self.history.wide.grown.lock().expect("no panic holds it");
+                let mut all = self.history.wide.grown.of(bucket);
                 if bytes == 0 && all.get(&bucket).is_some_and(|now| now.bytes == 0) {
                     all.remove(&bucket);
                 }
                 continue;
             }
-            if let Some(grown) = self.history.wide.grown.lock().expect("no panic holds it").get_mut(&bucket) {
+            if let Some(grown) = self.history.wide.grown.of(bucket).get_mut(&bucket) {
                 (grown.bytes, grown.checked) = (0, None);
             }
             match self.router.objects_of(caller, bucket).map(|objects| self.disk_usage(caller, &objects)) {
