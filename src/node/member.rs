@@ -374,7 +374,9 @@ async fn bind_tcp(address: &str) -> Result<TcpListener> {
     let mut found: Vec<_> = tokio::net::lookup_host(address).await.with_context(|| format!("resolve {address}"))?.collect();
     found.sort_by_key(std::net::SocketAddr::is_ipv6);
     let first = *found.first().with_context(|| format!("{address} has no address"))?;
-    Ok(TcpListener::bind(first).await?)
+    let listener = TcpListener::bind(first).await?;
+    brickraft_net::tcp::raise_backlog(&listener)?;
+    Ok(listener)
 }
 
 async fn bind_url(url: &Url) -> Result<Listener> {

@@ -211,6 +211,7 @@ fn run_management(
     let result = runtime.block_on(async {
         let listener = TcpListener::bind(address)
             .await
+            .and_then(|listener| brickraft_net::tcp::raise_backlog(&listener).map(|()| listener))
             .with_context(|| format!("listen on {address} for bricks and management (--listen-brick-addr)"))?;
         let keys = member.keys.context("a member with bricks has keys")?;
         let parts = Parts {

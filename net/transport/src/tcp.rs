@@ -49,6 +49,16 @@ pub fn configure(socket: impl AsFd, limit: SilenceLimit) -> io::Result<()> {
     Ok(sockopt::set_tcp_user_timeout(&socket, limit.0.as_millis() as u32)?)
 }
 
+/// Lets as many connections wait for a listener as `net.core.somaxconn` allows. The default is 128, and each further client waits a
+/// second or longer for its SYN to be repeated. After a failover, thousands connect at once.
+///
+/// # Errors
+/// It is not a listening socket.
+#[doc(hidden)]
+pub fn raise_backlog(listener: impl AsFd) -> io::Result<()> {
+    Ok(rustix::net::listen(listener, i32::MAX)?)
+}
+
 /// Resolves `HOST:PORT` anew, and connects to the first of its addresses that answers, with [`SilenceLimit::LONG`].
 ///
 /// # Errors
@@ -110,5 +120,13 @@ mod tests {
         let (mut theirs, _) = listener.accept().await.unwrap();
         theirs.write_u8(2).await.unwrap();
         assert_eq!(ours.read_u8().await.unwrap(), 2);
+    }
+
+    #[tokio::test]
+    async fn hundreds_of_clients_connect_before_one_is_accepted() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        raise_backlog(&listener).unwrap();
+        let connect = |_| std::net::TcpStream::connect_timeout(&listener.local_addr()?, LOOKUP_TIMEOUT);
+        (0..300).map(connect).collect::<io::Result<Vec<_>>>().expect("no SYN is dropped");
     }
 }
