@@ -57,11 +57,13 @@ pub(crate) struct MetadataCache {
     names: usize,
     /// What names stood for, if anything, that were looked up where there is no lease: it changes with them.
     passing: HashMap<(Gfid, Bytes), Gfid>,
+    /// The last pointer that this mount has staged for a rename: its name in [`Gfid::FAR`], and what it points to.
+    staged: Option<(Bytes, Name)>,
     new_dirs: Option<(u64, u64, u32)>,
     /// It outlives all else: applications remember what they saw.
     shown: Shown,
-    /// See [`FRESH`].
-    pub(crate) is_root_recalled: bool,
+    /// The volume has sessions, so its servers recall the root before they change it. See [`FRESH`].
+    pub(crate) has_session: bool,
 }
 
 /// Which of an object's cached attributes match those on the servers.
@@ -239,7 +241,7 @@ impl MetadataCache {
     /// An object's attributes, if they have at least this accuracy.
     pub(crate) fn attr(&self, gfid: Gfid, accuracy: Accuracy) -> Option<&Attr> {
         let object = self.object(gfid).filter(|object| object.accuracy >= accuracy)?;
-        let fresh = if gfid == Gfid::ROOT && !self.is_root_recalled { FRESH_ROOT } else { FRESH };
+        let fresh = if gfid == Gfid::ROOT && !self.has_session { FRESH_ROOT } else { FRESH };
         object.attr.as_ref().filter(|_| object.seen.is_some_and(|seen| driver::since(seen) < fresh))
     }
 

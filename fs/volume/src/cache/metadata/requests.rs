@@ -7,6 +7,7 @@ use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::internal::effects::NameChange;
 use brickraft_vocabulary::leases::{LeaseReply, Parts};
+use brickraft_vocabulary::pointer::parse_passing_name;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::stripe::{Layout, StripeOp};
 use bytes::Bytes;
@@ -75,6 +76,11 @@ impl MetadataCache {
                     begun.named.extend([dir, gfid]);
                     self.take_name(dir, name);
                     self.passing.remove(&(dir, name.clone()));
+                    if let Fop::Point { parent: Gfid::FAR, to, kind, .. } = *fop
+                        && parse_passing_name(name) == Some(gfid)
+                    {
+                        self.staged = Some((name.clone(), Name { link: Link::Pointer(Some(gfid)), ..Name::of(to, kind) }));
+                    }
                 }
                 Some(NameChange::Remove((dir, name), expected)) => {
                     if let Some(gfid) = expected {
@@ -84,7 +90,9 @@ impl MetadataCache {
                 }
                 Some(NameChange::Move((from, name), (to, new), _)) => {
                     let moved = self.disturb(from, name, &mut begun);
-                    begun.moved.push(moved);
+                    // Once it is installed, its name in `FAR` may be that of what it has replaced.
+                    let staged = self.staged.take_if(|(staged, _)| from == Gfid::FAR && staged == name);
+                    begun.moved.push(staged.map(|(_, pointer)| pointer).or(moved));
                     self.disturb(to, new, &mut begun);
                 }
                 None => {}
@@ -303,7 +311,10 @@ impl MetadataCache {
             (NameChange::Move((from, _), (to, new), flags), outcome) => {
                 self.touch(*from);
                 self.touch(*to);
-                match moved.filter(|name| outcome.is_ok() && self.is_valid(*from, name) && flags & RENAME_EXCHANGE == 0) {
+                // Only its transaction renames a staged pointer, so that needs no lease.
+                let is_known =
+                    |name: &Name| (*from == Gfid::FAR && matches!(name.link, Link::Pointer(Some(_)))) || self.is_valid(*from, name);
+                match moved.filter(|name| outcome.is_ok() && is_known(name) && flags & RENAME_EXCHANGE == 0) {
                     Some(name) => self.end_name(*to, new, name, began),
                     None => {
                         self.mark_incomplete(*from);

@@ -8,8 +8,7 @@ use brickraft_driver::sync::MutexGuard;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid};
 use brickraft_vocabulary::leases::{LeaseReply, LeaseRequest, Rights};
-use brickraft_vocabulary::steps::{Outcome, Step};
-use brickraft_vocabulary::volume::Through;
+use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
 use std::collections::BTreeSet;
 
 pub(crate) fn last_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
@@ -42,9 +41,11 @@ impl<V: LeaseClient> WriteBack<V> {
     ///
     /// After a change of names the kernel asks for the directory's attributes, so their outcomes follow those of `steps`.
     fn request_leases(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: &LeaseRequest) -> (Vec<Outcome>, Option<LeaseReply>) {
-        let change = single(steps).filter(|(fop, through, _)| fop.effects().is_change() && *through == Through::default());
-        let dirs: BTreeSet<Gfid> =
-            change.iter().flat_map(|(fop, ..)| fop.names()).map(|(dir, _)| dir).filter(|dir| !dir.is_per_group()).collect();
+        let changes = steps.iter().filter(|step| !step.is_late()).filter_map(Step::fop).filter(|fop| fop.effects().is_change());
+        let mut dirs: BTreeSet<Gfid> = changes.flat_map(Fop::names).map(|(dir, _)| dir).filter(|dir| !dir.is_per_group()).collect();
+        if steps.len() + dirs.len() > STEPS_MAX {
+            dirs.clear();
+        }
         let all: Vec<Step> = steps.iter().cloned().chain(dirs.into_iter().map(|gfid| Step::plain(Fop::GetAttr { gfid }))).collect();
         let mut reply = None;
         let send = || self.volume.compound_with_leases(&caller.clone(), &all, payload, (leases, &mut reply));

@@ -3,7 +3,7 @@
 use super::Router;
 use crate::distribute::unexpected;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, FopResult, Gfid, Reply, if_any};
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, FopResult, Gfid, Reply, TimeSpec, if_any};
 use brickraft_vocabulary::intent::{DIRECTORY, UNCACHED, intent_name};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
@@ -108,13 +108,23 @@ impl<V: Translator> Router<V> {
 
     /// Sends each operation to the group that has its gfid, many in a request, whatever becomes of the others.
     pub(crate) fn send_each(&self, caller: &Caller, all: Vec<(Gfid, Fenced)>) -> Vec<FopResult> {
+        self.send_each_as(caller, all, |fenced| step(fenced, &[]))
+    }
+
+    /// The same for queries of which many may find nothing. An ordinary step that fails ends its request, but a late one does not.
+    pub(crate) fn query_each(&self, caller: &Caller, queries: impl Iterator<Item = (Gfid, Fop)>) -> Vec<FopResult> {
+        let all = queries.map(|(of, query)| (of, (query, UNCACHED))).collect();
+        self.send_each_as(caller, all, |(fop, _)| Step::Late { fop: fop.clone(), bytes: 0, time: TimeSpec::default() })
+    }
+
+    fn send_each_as(&self, caller: &Caller, all: Vec<(Gfid, Fenced)>, step: impl Fn(&Fenced) -> Step) -> Vec<FopResult> {
         let mut results = vec![Err(Errno::EIO); all.len()];
         let mut by_group: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
         all.iter().enumerate().for_each(|(index, (of, _))| by_group.entry(self.home(*of)).or_default().push(index));
         for (group, indexes) in by_group {
             let mut rest = &indexes[..];
             while !rest.is_empty() {
-                let steps: Vec<Step> = rest.iter().take(STEPS_MAX).map(|index| step(&all[*index].1, &[])).collect();
+                let steps: Vec<Step> = rest.iter().take(STEPS_MAX).map(|index| step(&all[*index].1)).collect();
                 let mut outcomes = self.group(group).map_or_else(|e| vec![Err(e)], |group| group.compound_as(caller, &steps, &[]));
                 if let Some(&Err(e)) = outcomes.last().filter(|last| last.as_ref().is_err_and(|e| is_unanswered(*e))) {
                     outcomes.resize(rest.len(), Err(e));

@@ -140,8 +140,8 @@ impl<V: Translator> Transactions<V> {
 
     fn evidence_holds(&self, caller: &Caller, intents: &[&Intent]) -> Vec<Result<bool, Errno>> {
         let all: Vec<Vec<Evidence>> = intents.iter().map(|intent| evidence(intent)).collect();
-        let queries = all.iter().flatten().map(|e| (e.of, (e.query.clone(), UNCACHED))).collect();
-        let mut answers = self.router.send_each(caller, queries).into_iter();
+        let queries = all.iter().flatten().map(|e| (e.of, e.query.clone()));
+        let mut answers = self.router.query_each(caller, queries).into_iter();
         let holds = |(e, answer): (&Evidence, FopResult)| if_any(answer).map(|reply| reply.is_some() == e.found);
         let each = |evidence: &Vec<Evidence>| {
             let checked: Vec<_> = evidence.iter().zip(&mut answers).map(holds).collect();
