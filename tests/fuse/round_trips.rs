@@ -106,3 +106,48 @@ print(os.stat(f'{upper}/busy').st_mtime_ns - os.stat(f'{a}/busy').st_mtime_ns)
     let difference = run(command(["python3", "-c", script]).args([&mounts[0].dir, &mounts[1].dir, &cluster.disk(1)]));
     assert_eq!(difference.trim(), "0");
 }
+
+#[test]
+fn a_move_between_trees_asks_nothing_that_the_mount_has_just_learned() {
+    const FILES: u64 = 200;
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0, 1]);
+    let mounts = ["a", "b"].map(|on| mount(&cluster, on));
+    let mut rounds = 0_usize..;
+    // Between two groups the transaction takes four, and the background work of many is shared.
+    wait_for("under six round trips for each move", PATIENCE, || {
+        let round = rounds.next()?;
+        let path = |mount: usize, dir: &str, name: u64| mounts[mount].dir.join(format!("{dir}{round}/{name}"));
+        ["from", "to"].iter().for_each(|dir| fs::create_dir(mounts[0].dir.join(format!("{dir}{round}"))).expect("mkdir"));
+        (0..FILES).for_each(|name| fs::write(path(0, "from", name), name.to_string()).expect("write"));
+        assert!(!path(1, "to", 0).exists());
+        let cost = round_trips(&mounts, || (0..FILES).for_each(|n| fs::rename(path(0, "from", n), path(0, "to", n)).expect("rename")));
+        println!("{cost} round trips");
+        for (mount, name) in (0..2).flat_map(|mount| (0..FILES).map(move |name| (mount, name))) {
+            assert_eq!(fs::read_to_string(path(mount, "to", name)).expect("read"), name.to_string());
+            assert!(!path(mount, "from", name).exists());
+        }
+        (cost < 6 * FILES).then_some(())
+    });
+}
+
+#[test]
+fn writes_through_a_locked_descriptor_are_batched_and_reach_the_next_holder() {
+    const WRITES: u64 = 1000;
+    let cluster = Cluster::start();
+    cluster.create("v", 2, &[0, 1]);
+    let (mounts, mut rounds) = (["a", "b"].map(|on| mount(&cluster, on)), 0_u8..);
+    wait_for("under a round trip for four writes", PATIENCE, || {
+        let round = rounds.next()?;
+        let open = |mount: &Mount| File::options().read(true).write(true).create(true).truncate(false).open(mount.dir.join("image"));
+        let [writer, reader] = mounts.each_ref().map(|mount| open(mount).expect("open"));
+        writer.lock().expect("lock");
+        let cost = round_trips(&mounts, || (0..WRITES).for_each(|n| writer.write_all_at(&[round; 512], n * 512).expect("write")));
+        writer.unlock().and_then(|()| reader.lock()).expect("pass the lock on");
+        let mut content = vec![0; WRITES as usize * 512];
+        reader.read_exact_at(&mut content, 0).expect("read");
+        assert!(content.iter().all(|byte| *byte == round));
+        println!("{cost} round trips");
+        (cost < WRITES / 4).then_some(())
+    });
+}

@@ -206,6 +206,14 @@ impl LockFence {
         scopes.into_iter().try_for_each(|scope| self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 4).map(drop))
     }
 
+    /// Whether the scope that the caller has [entered](Self::enter) has the locks on `file` with this number.
+    pub(crate) fn protects(&self, caller: &Caller, file: Gfid, hold: u64) -> bool {
+        let Some(scope) = caller.lock_scope() else { return false };
+        let state = self.state();
+        let mut holders = state.holders.range((file, 0, false)..=(file, u64::MAX, true));
+        holders.any(|(owner, holder)| (holder.scope, holder.hold) == (scope.id, hold) && !state.ending.contains(owner))
+    }
+
     /// A file was read. Afterwards [`Translator::keeps`] tells whether its locks held until then.
     pub(crate) fn note_read(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
         let hold = self.state().holder_of(file).map(|holder| holder.hold);

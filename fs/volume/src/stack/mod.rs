@@ -12,6 +12,7 @@ pub(crate) mod subdirectory;
 mod sync;
 
 use crate::cache::WriteBehind;
+use crate::cache::writeback::single;
 use crate::config::client_options::ClientOptions;
 use crate::config::record::VolumeView;
 use crate::distribute::{Distribute, add_space};
@@ -133,6 +134,15 @@ impl VolumeClient {
         if self.view.disputes().have_occurred() { fops.try_for_each(check) } else { Ok(()) }
     }
 
+    /// A write that names its locks has to wait for the primary, which checks them. With sessions the caller's
+    /// [lock scope](crate::shared::lock_fence) protects it just as it protects writes to other files, so it can be deferred.
+    fn remaining_conditions(&self, caller: &Caller, fop: &Fop, through: Through) -> Through {
+        let (Fop::Write { gfid, .. } | Fop::Append { gfid }) = *fop else { return through };
+        let has_only_locks = through.fence == 0 && through.hold != 0 && self.view.has_sessions();
+        let is_protected = has_only_locks && self.view.lock_fence().protects(caller, gfid, through.hold) && self.groups.keeps(through.hold);
+        if is_protected { Through::default() } else { through }
+    }
+
     /// A rename or link must not publish a file whose data was put aside, unless the application has been told.
     fn check_source(&self, caller: &Caller, fop: &Fop) -> Result<(), Errno> {
         let source = match fop {
@@ -210,7 +220,7 @@ impl Translator for VolumeClient {
             return self.stat_fs_as(caller, Gfid::ROOT);
         }
         self.check_changes(caller, [fop].into_iter())?;
-        let inner = self.top.fop(fop);
+        let (inner, handle) = (self.top.fop(fop), self.remaining_conditions(caller, fop, handle));
         let live = || self.stripe.call(caller, &inner, payload, handle);
         let outcome = self.top.parent(fop).unwrap_or_else(|| self.browser.call(caller, &inner, live));
         self.read_ahead.invalidate(fop);
@@ -241,7 +251,13 @@ impl Translator for VolumeClient {
         if let Err(e) = self.check_changes(caller, steps.iter().filter_map(Step::fop)) {
             return vec![Err(e)];
         }
-        let outcomes = self.stripe.compound(caller, &self.top.steps(steps), payload);
+        let mut inner = self.top.steps(steps);
+        if let ([.., Step::Do { through: Through { hold: 1.., .. }, .. }], Some((fop, through, _))) = (steps, single(steps))
+            && let [.., Step::Do { through: sent, .. }] = &mut inner.to_mut()[..]
+        {
+            *sent = self.remaining_conditions(caller, fop, through);
+        }
+        let outcomes = self.stripe.compound(caller, &inner, payload);
         steps.iter().filter_map(Step::fop).for_each(|fop| self.read_ahead.invalidate(fop));
         outcomes.into_iter().map(|outcome| self.outward(caller, outcome)).collect()
     }
