@@ -237,6 +237,11 @@ pub struct HeartbeatHello(pub SessionKey);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat(pub Vec<(BrickId, u64)>);
 
-/// Whether each grant was extended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeartbeatReply(pub Vec<bool>);
+/// The answer to a [`Heartbeat`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeartbeatReply {
+    /// Whether each grant was extended.
+    pub extended: Vec<bool>,
+    /// The digest of the server's view of the volume, if one was.
+    pub view: Option<u64>,
+}

@@ -2,13 +2,48 @@
 
 use crate::group::Again;
 use crate::group::Client;
+use crate::group::reopen::Progress;
 use crate::shared::view::Route;
+use crate::support::timeouts::ASK_AGAIN;
+use brickraft_driver::sync::{Condvar, Mutex};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Reply};
 use brickraft_vocabulary::wire::{Behind, ClientMessage, FEATURES, LOCKS, ServerMessage, VERSION};
 use std::io::ErrorKind;
-use std::sync::TryLockError;
+use std::sync::PoisonError;
 use std::time::Instant;
+
+/// Lets one thread at a time introduce the mount.
+#[derive(Debug)]
+pub(super) struct Turns {
+    /// `None` during a turn.
+    progress: Mutex<Option<Progress>>,
+    ended: Condvar,
+}
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self { progress: Mutex::new(Some(Progress::default())), ended: Condvar::default() }
+    }
+}
+
+struct Turn<'a>(&'a Turns, Progress);
+
+impl Turns {
+    /// The wait is short, since the caller may be killed meanwhile.
+    fn take(&self) -> Result<Turn<'_>, Again> {
+        let progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.ended.wait_timeout_while(progress, ASK_AGAIN, |progress| progress.is_none());
+        waited.unwrap_or_else(PoisonError::into_inner).0.take().map(|progress| Turn(self, progress)).ok_or(Again::Introducing)
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        *self.0.progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(std::mem::take(&mut self.1));
+        self.0.ended.notify_all();
+    }
+}
 
 impl Client {
     /// Asks a primary what it speaks, and tells it what its predecessor knew of this mount, before anything else is asked of it.
@@ -17,23 +52,22 @@ impl Client {
         if let Some(features) = self.session.features(route.life()) {
             return Ok(features);
         }
-        let mut progress = match self.introducing.try_lock() {
-            Ok(guard) => guard,
-            // Whoever waits may be killed meanwhile, so it does not wait here.
-            Err(TryLockError::WouldBlock) => return Err(Again::Later),
-            Err(TryLockError::Poisoned(e)) => e.into_inner(),
-        };
+        let Turn(_, progress) = &mut self.introduction.take()?;
+        // An introduction to a former primary would undo that to the present one.
+        if self.view.life() != route.life() {
+            return Err(Again::Rerouted);
+        }
         if let Some(features) = self.session.features(route.life()) {
             return Ok(features);
         }
         // Who is refused gets to know it by what it asks next.
         let Some(features) = self.ask_features(caller, route, deadline)? else { return Ok(FEATURES) };
-        self.reopen_files(caller, (route, features), &mut progress, deadline)?;
+        self.reopen_files(caller, (route, features), progress, deadline)?;
         if features & LOCKS != 0 {
             self.say_locks(caller, route, features, deadline)?;
         }
         self.session.introduced(route.life(), features);
-        *progress = Default::default();
+        *progress = Progress::default();
         if let Err(e) = self.listen() {
             tracing::warn!(%e, "cannot start the thread that receives the servers' notices");
         }

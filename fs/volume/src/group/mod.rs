@@ -73,8 +73,7 @@ pub(crate) struct GroupClient(pub(crate) Arc<Client>);
 pub(crate) struct Client {
     options: ClientOptions,
     pub(crate) session: Session,
-    /// Held by the one thread that tells a primary what it must know of this mount.
-    introducing: Mutex<reopen::Progress>,
+    introduction: introduction::Turns,
     pub(crate) locks: Locks,
     direct: direct::Direct,
     closed: AtomicBool,
@@ -106,6 +105,8 @@ pub(crate) enum Again {
     Rerouted,
     /// In a moment.
     Later,
+    /// Another thread is still introducing this mount to the primary, and asks the servers if that takes long.
+    Introducing,
     /// The primary is saving data for a snapshot, and has made progress.
     Saving,
     /// There is no connection; nothing was sent.
@@ -126,7 +127,7 @@ impl GroupClient {
             options,
             session: Session::new(server_sessions.key),
             server_sessions: Arc::clone(server_sessions),
-            introducing: Mutex::default(),
+            introduction: introduction::Turns::default(),
             locks: Locks::default(),
             direct: direct::Direct::default(),
             closed: AtomicBool::default(),
@@ -255,7 +256,7 @@ impl Client {
         // The longer it has taken, the less a moment more matters.
         let pause = (waited / 20).clamp(RETRY_WAIT, ASK_AGAIN);
         match again {
-            Again::Rerouted | Again::Saving => {}
+            Again::Rerouted | Again::Introducing | Again::Saving => {}
             Again::Later => thread::sleep(pause),
             Again::Broken | Again::Unreachable => {
                 self.view.refresh(route.version);

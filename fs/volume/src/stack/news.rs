@@ -117,4 +117,25 @@ mod tests {
         }
         assert_eq!(view.current().servers, names("d e f"));
     }
+
+    #[test]
+    fn no_server_is_asked_while_heartbeats_confirm_the_view() {
+        let pool = Pool(Arc::new(Mutex::new(vec!["a".to_owned()])));
+        let view = View::open(Arc::new(pool.clone()), &["a".to_owned()], "v").unwrap();
+        let digest = pool.view("a", "v", LOOK).unwrap().digest();
+        let asks = |digest, age| {
+            let new = pool.0.lock().unwrap().len().to_string();
+            pool.0.lock().unwrap().push(new.clone());
+            view.confirm(digest, brickraft_driver::now() - age);
+            view.look_around();
+            view.current().servers.contains(&new)
+        };
+        // A confirmation from the future stays recent however slow this test is.
+        view.confirm(digest, brickraft_driver::now() + IDLE_LOOK);
+        pool.0.lock().unwrap().push("b".into());
+        view.look_around();
+        assert_eq!(view.current().servers, ["a"]);
+        assert!(asks(digest + 1, Duration::ZERO), "the server has another view");
+        assert!(asks(digest, LOOK), "heartbeats have stopped");
+    }
 }

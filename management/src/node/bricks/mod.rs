@@ -67,6 +67,7 @@ pub struct Bricks {
     /// Each with its watchdog.
     all: RefCell<BTreeMap<BrickId, (Rc<Brick>, Guard)>>,
     threads: Threads,
+    view_digests: heartbeats::ViewDigests,
     started: Instant,
     /// The end of the server's lease.
     lease: Cell<Time>,
@@ -101,6 +102,7 @@ impl Bricks {
             env,
             all: RefCell::default(),
             threads: Threads::default(),
+            view_digests: heartbeats::ViewDigests::default(),
             started: brickraft_driver::now(),
             lease: Cell::new(Time(0)),
             is_stopping: Cell::new(false),

@@ -5,14 +5,14 @@ use super::levels::initial_level;
 use super::options::{apply_root_owner, note};
 use super::placement::{REPLICA_MAX, check_placement, new_volume, place_bricks, prepare_bricks, release_bricks};
 use crate::names::check_name;
-use crate::node::context::{Change, Context, Expect, TRIES_MAX, brick_names, exists, is_refusal, select, unchanged};
+use crate::node::context::{Change, Context, Expect, TRIES_MAX, brick_names, exists, is_refusal, select, unchanged, view_without_servers};
 use crate::node::controllers::primaries::first_configs;
 use crate::node::controllers::walks::check_progress;
 use crate::node::security::who_may_mount;
 use crate::protocol::{BrickStatus, ClientStatus, VolumeInfo, VolumeView};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
-use anyhow::{Context as _, Result, bail, ensure};
-use brickraft_brick::replica::{AdminRequest, BrickId, GroupConfig, GroupInfo};
+use anyhow::{Result, bail, ensure};
+use brickraft_brick::replica::{AdminRequest, BrickId, GroupInfo};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::level::FormatLevel;
@@ -230,13 +230,5 @@ pub async fn wait_for_epoch(cx: &Context, name: &str, group: usize, epoch: u64) 
 /// From what this server last saw: a mount asks exactly when the majority may be away, and bricks refuse old epochs.
 pub fn volume_view(cx: &Context, name: &str) -> Result<VolumeView> {
     let view = cx.cluster.view();
-    let volume = exists(&view, name)?.clone();
-    let group = |g: usize| match &volume.groups[g][..] {
-        // It was taken away.
-        [] => Ok(GroupConfig::default()),
-        _ => view.group(name, g).cloned().with_context(|| format!("volume {name}: its group {g} is not known yet; try again")),
-    };
-    let groups = (0..volume.groups.len()).map(group).collect::<Result<_>>()?;
-    let bricks = volume.groups.iter().flatten().filter_map(|&b| view.brick_address(b).map(|a| (b, a.to_owned()))).collect();
-    Ok(VolumeView { volume, groups, bricks, servers: cx.pool(&view).map(|n| n.address.clone()).collect() })
+    Ok(VolumeView { servers: cx.pool(&view).map(|n| n.address.clone()).collect(), ..view_without_servers(&view, name)? })
 }

@@ -31,5 +31,7 @@ pub(super) use platform::{Disks, LinkEvent, Network, PeerLink, ask_over};
 pub(super) use server::{Context, LocalService, PEER_ALIVE, PEER_ANSWER, random_id, value};
 pub(super) use tls::TlsFiles;
 pub(super) use url::{peer_address, sorted};
-pub(super) use volumes::{WithLevel, brick_names, check_not_replica, exists, is_rebalancing, not_started, select, started};
+pub(super) use volumes::{
+    WithLevel, brick_names, check_not_replica, exists, is_rebalancing, not_started, select, started, view_without_servers,
+};
 pub(super) use worker::{Progress, Worker};

@@ -1,9 +1,9 @@
 //! Finds volumes in the records, with the errors that users see.
 
-use crate::protocol::BrickName;
+use crate::protocol::{BrickName, VolumeView};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::{Context as _, Result, ensure};
-use brickraft_brick::replica::BrickId;
+use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_volume::rebalance::RebalanceState;
 use brickraft_volume::record::GEO_KEY;
@@ -11,6 +11,19 @@ use serde::{Deserialize, Serialize};
 
 /// Volumes that the error for an unknown volume lists.
 const NAMED_MAX: usize = 10;
+
+/// What a mount knows of a volume, except for the pool's servers.
+pub fn view_without_servers(view: &ClusterView, name: &str) -> Result<VolumeView> {
+    let volume = exists(view, name)?.clone();
+    let group = |g: usize| match &volume.groups[g][..] {
+        // It was taken away.
+        [] => Ok(GroupConfig::default()),
+        _ => view.group(name, g).cloned().with_context(|| format!("volume {name}: its group {g} is not known yet; try again")),
+    };
+    let groups = (0..volume.groups.len()).map(group).collect::<Result<_>>()?;
+    let bricks = volume.groups.iter().flatten().filter_map(|&b| view.brick_address(b).map(|a| (b, a.to_owned()))).collect();
+    Ok(VolumeView { volume, groups, bricks, servers: Vec::new() })
+}
 
 pub fn exists<'a>(view: &'a ClusterView, name: &str) -> Result<&'a VolumeRecord> {
     view.check_supported(name)?;

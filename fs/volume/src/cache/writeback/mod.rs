@@ -69,6 +69,12 @@ const LINGER: Duration = Duration::from_millis(3);
 /// How often a waiting caller checks whether it was interrupted.
 pub(crate) const INTERRUPT_POLL: Duration = Duration::from_millis(100);
 
+/// How long a caller waits for the sender at a time. No signal interrupts one without a thread id, such as the library's, so it only has
+/// to notice that the group's timeout is over.
+fn poll_interval(caller: &Caller) -> Duration {
+    if caller.thread() == 0 { 10 * INTERRUPT_POLL } else { INTERRUPT_POLL }
+}
+
 /// The write-back cache of one replica group, whose client is `V`.
 pub(crate) struct WriteBack<V> {
     me: Weak<Self>,
@@ -213,7 +219,7 @@ impl<V: LeaseClient> WriteBack<V> {
     /// Drops what was cached under an earlier lease, or from another brick.
     fn validate_cache(&self, scope: LeaseScope, state: &mut State) {
         state.cache.validate(scope, self.volume.order_of(Gfid::ROOT));
-        state.cache.is_root_recalled = self.volume.has_session();
+        state.cache.has_session = self.volume.has_session();
     }
 
     /// Answers from the cache or defers a change, if the leases allow that. It may ask for quota credit first.
@@ -306,7 +312,7 @@ impl<V: LeaseClient> WriteBack<V> {
             _ => state.queue.is_full() && caller.limit(|| false).is_none() && state.queue.blocks(&Needs::of(steps)),
         };
         while caller.may_wait() && !state.is_replaying && must_wait(&state) && !self.is_interrupted(caller) {
-            (state, _) = self.done.wait_timeout(state, INTERRUPT_POLL).expect("no panic holds it");
+            (state, _) = self.done.wait_timeout(state, poll_interval(caller)).expect("no panic holds it");
         }
         state
     }

@@ -80,7 +80,8 @@ impl<V: LeaseClient> WriteBack<V> {
             if !is_starving && state.queue.confirmed() > earlier && driver::since(began) >= INTERRUPT_POLL {
                 (is_starving, state.queue.starving) = (true, state.queue.starving + 1);
             }
-            let (next, waited) = self.done.wait_timeout(state, INTERRUPT_POLL).expect("no panic holds it");
+            let interval = if until.or(limit).is_some() { INTERRUPT_POLL } else { super::poll_interval(caller) };
+            let (next, waited) = self.done.wait_timeout(state, interval).expect("no panic holds it");
             state = next;
             killed = waited.timed_out() && self.is_interrupted(caller);
         }

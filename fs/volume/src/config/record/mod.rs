@@ -155,6 +155,15 @@ pub struct VolumeView {
     pub servers: Vec<String>,
 }
 
+impl VolumeView {
+    /// A hash of all but the servers. A server's heartbeats carry it, so a mount need not fetch a view that it already has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(&serde_json::to_vec(&(&self.volume, &self.groups, &self.bricks)).expect("plain data"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

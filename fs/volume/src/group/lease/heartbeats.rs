@@ -52,16 +52,17 @@ impl Heartbeats {
             let (grants, clients): (Vec<_>, Vec<_>) = due.unzip();
             sent = driver::now();
             let reply = clients.first().and_then(|any| send(any, address, &mut connection, &Heartbeat(grants.clone()))).unwrap_or_default();
-            connection.take_if(|_| !reply.contains(&true));
+            connection.take_if(|_| !reply.extended.contains(&true));
+            clients.first().zip(reply.view).inspect(|(any, digest)| any.view.confirm(*digest, sent));
             for (index, (client, (_, id))) in clients.iter().zip(grants).enumerate() {
-                client.heartbeat_ended(id, sent, reply.get(index) == Some(&true));
+                client.heartbeat_ended(id, sent, reply.extended.get(index) == Some(&true));
             }
         }
     }
 }
 
 /// Waits for the reply until the leases would have run out.
-fn send(any: &Client, address: &str, connection: &mut Option<Box<dyn Connection>>, heartbeat: &Heartbeat) -> Option<Vec<bool>> {
+fn send(any: &Client, address: &str, connection: &mut Option<Box<dyn Connection>>, heartbeat: &Heartbeat) -> Option<HeartbeatReply> {
     if connection.is_none() {
         *connection = any.view.network().heartbeats(address, &HeartbeatHello(any.session.key), any.options.connect_timeout).ok();
     }
@@ -69,5 +70,5 @@ fn send(any: &Client, address: &str, connection: &mut Option<Box<dyn Connection>
     let (head, _) =
         connection.as_mut()?.call(&heartbeat.encode(), &[], &mut |waited| waited + timeout.heartbeat() < timeout.lease()).ok()?;
     any.view.stats().round_trip(driver::since(sent));
-    HeartbeatReply::decode(&head).map(|reply| reply.0)
+    HeartbeatReply::decode(&head)
 }

@@ -4,7 +4,7 @@
 //! So a mount that does nothing learns of a new primary too, and tells it in time what it has locked. When it hears nothing for
 //! [`SILENCE_MAX`], it looks for another one. An idle group leaves this to its [server's session](crate::group::server_sessions).
 
-use crate::group::Client;
+use crate::group::{Again, Client};
 use crate::shared::network::Notices;
 use crate::shared::view::Route;
 use brickraft_driver::mutation::Mutation;
@@ -124,7 +124,7 @@ impl Client {
         let caller = &Caller::process();
         let route = self.view.route();
         let features = self.introduce(caller, &route, driver::now() + DELIVERY / 2);
-        if features.is_err() {
+        if features.as_ref().is_err_and(|again| !matches!(again, Again::Introducing)) {
             self.view.refresh_slowly(route.version);
         }
         // One of the last release says nothing by itself.

@@ -24,8 +24,9 @@ use brickraft_vocabulary::fop::{Errno, Gfid, StatFs};
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
 use brickraft_vocabulary::invalidation::UpperCache;
 use brickraft_vocabulary::journal::Journal;
+use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::level::FormatLevel;
-use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime, SILENCE_MAX};
+use brickraft_vocabulary::wire::{HAS_PROJECTS, NOTICE, NoAtime, SILENCE_MAX};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -102,6 +103,9 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     view: VolumeView,
+    /// Its digest when it was received, and when a heartbeat has last shown that a server has the same.
+    digest: u64,
+    confirmed: Option<Instant>,
     /// Parsed from its options, since each read and write asks for it.
     behind: Behind,
     /// Of each group; one at least.
@@ -131,6 +135,8 @@ enum Service {
 
 /// How long one server may take to answer while a caller waits.
 const ASK_TIMEOUT: Duration = Duration::from_millis(700);
+/// A heartbeat stands in for a poll until the next one is overdue, with the default timeout. A failover takes about as long.
+pub(crate) const CONFIRMED_FOR: Duration = NOTICE.saturating_add(MARGIN);
 /// How long the first of a batch waits for the rest: a server's answer with nothing new, or an intent that needs a sync.
 pub(crate) const STRAGGLERS: Duration = Duration::from_millis(100);
 
@@ -175,6 +181,8 @@ impl View {
             received_cut: view.volume.received_cut().unwrap_or_default().0.into(),
             state: RwLock::new(State {
                 behind: view.volume.options().behind(),
+                digest: view.digest(),
+                confirmed: None,
                 view,
                 routes,
                 responsive: server.into(),
@@ -383,9 +391,21 @@ impl View {
         // Calls on a stopped volume fail without waiting, so they must see its start at once.
         let is_due = || !self.is_watched(version) && self.backoff.lock().expect("no panic holds it").is_due(driver::now(), version);
         if !self.is_in_service() || is_due() {
-            self.ask_unless(|| self.route().version != version);
+            let is_known = || self.route().version != version;
+            self.ask_unless(|| is_known() || (self.ask_one() && is_known()));
             self.start_watch(version);
         }
+    }
+
+    /// Asks one server other than the primary's, briefly and on this thread. Most mounts notice a failover when it is over, so this
+    /// spares the servers thousands of polls. False if it has not answered.
+    fn ask_one(&self) -> bool {
+        let server = {
+            let state = self.shared.state.read().expect("no panic holds it");
+            sample(&state.view.servers, &state.responsive).into_iter().find(|server| *server != state.routes[self.group].address)
+        };
+        let view = server.and_then(|server| self.network().view(&server, &self.shared.name, STRAGGLERS).ok());
+        view.map(|view| self.shared.take(view)).is_some()
     }
 
     /// The figures of all groups from one server, if the volume has too many to ask each.
@@ -415,9 +435,20 @@ impl View {
         }
     }
 
+    /// A server has answered a heartbeat that was `sent` then with the digest of its view.
+    pub(crate) fn confirm(&self, digest: u64, sent: Instant) {
+        let mut state = self.shared.state.write().expect("no panic holds it");
+        state.confirmed = (state.digest == digest && state.service == Service::Open).then_some(sent);
+        state.table_seen = state.confirmed.map_or(state.table_seen, |confirmed| confirmed.max(state.table_seen));
+    }
+
     /// Asks one server after the other until one answers. Those before it that are none of the cluster's any more are forgotten.
+    /// Nobody is asked while heartbeats [confirm](Self::confirm) the view.
     pub(crate) fn look_around(&self) {
-        self.shared.look_around();
+        let confirmed = self.shared.state.read().expect("no panic holds it").confirmed;
+        if confirmed.is_none_or(|sent| driver::since(sent) >= CONFIRMED_FOR) {
+            self.shared.look_around();
+        }
     }
 }
 
@@ -590,7 +621,7 @@ impl Shared {
         }
         self.has_sessions.fetch_or(view.volume.format_level() >= FormatLevel::V5, Ordering::Relaxed);
         self.note_received_cut(&view.volume);
-        (state.behind, state.view) = (view.volume.options().behind(), view);
+        (state.behind, state.digest, state.view) = (view.volume.options().behind(), view.digest(), view);
         self.save(&state);
         stale && !moved
     }
