@@ -70,6 +70,7 @@ fn unsafe_code_stands_where_the_architecture_says() {
                     "fs/brick/src/store/extents/ioctl.rs",
                     "fs/union/src/watch/handle.rs",
                     "net/transport/src/resolver.rs",
+                    "perf/src/fleet/host.rs",
                     "perf/src/path/fuse.rs",
                     "perf/src/path/ring.rs",
                     "perf/src/rack/delay.rs",

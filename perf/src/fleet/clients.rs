@@ -1,8 +1,10 @@
 //! Busy clients of the library in a few [processes](super::worker): first in a steady state, then while their primary is killed.
 
+use super::host::Half;
 use super::worker::{Tally, Window};
 use super::{Cluster, Setup, percentile_ms};
 use crate::proc::{Usage, cpu_us, descriptors, threads};
+use crate::servers::Place;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
 use rustix::process::{Pid, Signal, kill_process};
@@ -139,9 +141,10 @@ fn failover(cluster: &Cluster<'_>, workers: &mut Workers) -> Result<(String, u64
     Ok((format!("{median:.0} | {longest:.0}"), report_failures(&tallies, "in the failover")))
 }
 
-fn measure(options: &Options, cluster: &Cluster<'_>, clients: u32) -> Result<()> {
+fn measure(options: &Options, place: Place<'_>, clients: u32) -> Result<()> {
+    let cluster = &Half::Servers.run(|| Cluster::start(place))?;
     let began = Instant::now();
-    let mut workers = Workers::start(clients, options.processes.min(clients))?;
+    let mut workers = Half::Clients.run(|| Workers::start(clients, options.processes.min(clients)))?;
     eprintln!("{clients} clients connected in {:.1?}; MiB, threads, descriptors of each: {}", began.elapsed(), workers.footprint(clients)?);
     let (steady, failed) = steady_state(cluster, &mut workers, clients, Duration::from_secs(options.seconds))?;
     let outage = failover(cluster, &mut workers);
@@ -153,7 +156,7 @@ fn measure(options: &Options, cluster: &Cluster<'_>, clients: u32) -> Result<()>
 
 /// Runs the measurement, and prints it.
 pub(crate) fn run(options: &Options) -> Result<()> {
-    options.setup.run(&options.clients, &COLUMNS, |cluster, clients| measure(options, cluster, clients))
+    options.setup.run(&options.clients, &COLUMNS, |place, clients| measure(options, place, clients))
 }
 
 #[cfg(test)]

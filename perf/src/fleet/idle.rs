@@ -106,5 +106,5 @@ fn measure(options: &Options, cluster: &Cluster<'_>, count: u32) -> Result<()> {
 
 /// Runs the measurement, and prints it.
 pub(crate) fn run(options: &Options) -> Result<()> {
-    options.setup.run(&options.mounts, &COLUMNS, |cluster, count| measure(options, cluster, count))
+    options.setup.run(&options.mounts, &COLUMNS, |place, count| measure(options, &Cluster::start(place)?, count))
 }

@@ -4,6 +4,7 @@
 //! A turn prints one row. The first process only watches that the turn leaves process ids and memory for the rest of the machine.
 
 pub(crate) mod clients;
+mod host;
 pub(crate) mod idle;
 pub(crate) mod worker;
 
@@ -23,7 +24,7 @@ use std::time::Duration;
 const VOLUME: &str = "fleet";
 const SOURCE: &str = "127.0.0.1:fleet";
 /// Descriptors that the primary's server needs for each client.
-const FILES_PER_CLIENT: u32 = 4;
+const FILES_PER_CLIENT: u32 = 3;
 /// A turn is killed when less than this is left.
 const SPARE_THREADS: u64 = 3000;
 const SPARE_MEMORY_KIB: u64 = 1 << 20;
@@ -55,7 +56,11 @@ struct Cluster<'a> {
     servers: Vec<Server>,
 }
 
-impl Cluster<'_> {
+impl<'a> Cluster<'a> {
+    fn start(place: Place<'a>) -> Result<Self> {
+        Ok(Self { servers: place.single_group(VOLUME)?, place })
+    }
+
     fn pids(&self) -> Vec<u32> {
         self.servers.iter().map(|server| server.child.id()).collect()
     }
@@ -97,13 +102,12 @@ fn watch_turn(program: &Path, data: &Path, count: u32) -> Result<()> {
 
 impl Setup {
     /// Prints a table with a row for each of `counts`. Only turns call `measure`, which prints the row.
-    fn run(&self, counts: &[u32], columns: &[&str], measure: impl FnOnce(&Cluster<'_>, u32) -> Result<()>) -> Result<()> {
+    fn run(&self, counts: &[u32], columns: &[&str], measure: impl FnOnce(Place<'_>, u32) -> Result<()>) -> Result<()> {
         if let (Some(program), Some(dir), Some(count)) = (&self.isolated, &self.turn_dir, self.turn_count) {
             ensure!(std::process::id() == 1, "a turn needs namespaces of its own");
             raise_files(FILES_PER_CLIENT * count)?;
             crate::command::run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
-            let place = Place { program, dir };
-            return measure(&Cluster { servers: place.single_group(VOLUME)?, place }, count);
+            return measure(Place { program, dir }, count);
         }
         ensure!(rustix::process::geteuid().is_root(), "namespaces and mounts need root");
         let program = self.brickraft.clone().map_or_else(|| build(&root().join("target")), Ok)?;

@@ -7,7 +7,6 @@ use super::SOURCE;
 use anyhow::{Context, Result};
 use brickraft_client::{Client, File};
 use clap::Args;
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -92,16 +91,9 @@ fn connect(dir: &str) -> Result<File> {
     Ok(file)
 }
 
-/// Thousands of threads would take all processors from the servers, which clients on other hosts cannot do.
-fn keep_to_half_of_the_processors() -> Result<()> {
-    let (allowed, mut half) = (sched_getaffinity(None)?, CpuSet::new());
-    (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).skip(allowed.count() as usize / 2).for_each(|cpu| half.set(cpu));
-    Ok(sched_setaffinity(None, &half)?)
-}
-
 /// Serves `brickraft-perf clients` until the input ends.
 pub(crate) fn run(options: &Options) -> Result<()> {
-    keep_to_half_of_the_processors()?;
+    super::host::enlarge_futex_table(options.clients);
     let mut clients = Vec::new();
     for number in 0..options.clients {
         let name = format!("{}.{number}", options.number);
