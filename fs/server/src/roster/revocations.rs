@@ -196,7 +196,7 @@ mod tests {
         for session in 1..=1000 {
             revocations.add(queue, (session.into(), 0), Watched { objects: [file(session)].into(), ..Watched::default() });
         }
-        revocations.add(queue, (2000, 0), Watched { buckets: vec![0..=9999], ..Watched::default() });
+        revocations.add(queue, (2000, 0), Watched { buckets: vec![0..=9, 20..=9999], ..Watched::default() });
         revocations.watch(queue, (6, 0), file(5), true);
         queue.confirm(queue.last() as usize);
         let visited = |revocations: &Revocations| Vec::from_iter(revocations.affected(9, [Bucket(5)].into()).into_iter().map(|key| key.0));
