@@ -140,7 +140,8 @@ fn check(mount: &Mount, plan: &Plan, (deferred, is_clean): (usize, bool), [is_sh
     for (name, change, is_rewritten) in &plan[..deferred] {
         let found = content(mount, dir, name)?;
         has_refused_file |= *change == Change::Create && *is_rewritten;
-        let is_kept = has_refused_file && *change == Change::Remove && found.is_some();
+        // After a lost name, removals are put aside, and changes of what others have read. The other mount may have prefetched any file.
+        let is_kept = has_refused_file && found != change.result(name);
         require!(!is_rewritten || matches!(found.as_deref(), Some(REWRITTEN | REPLACED)), "a late {change:?} has left {found:?} in {name}");
         if misses_upgrade && *change == Change::Remove && found.as_deref() == Some(REPLACED) {
             // Its file is gone as it was asked, and without fences nothing shows that another mount has removed it.
