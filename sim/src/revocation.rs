@@ -69,9 +69,9 @@ fn absent_mount(mount: &Mount, plan: &Plan, uses_lock: bool, cut_off: impl FnOnc
     let ledger = put(mount, dir, "ledger", "old")?;
     let create = |(name, change, _): &(String, Change, bool)| (*change != Change::Create).then(|| put(mount, dir, name, "old")).transpose();
     let files = plan.iter().map(create).collect::<Result<Vec<_>>>()?;
-    uses_lock.then(|| mount.lock(&lock, 1)).transpose()?;
+    let hold = uses_lock.then(|| mount.lock(&lock, 1)).transpose()?;
     for _ in 0..3 {
-        files.iter().flatten().try_for_each(|file| mount.write(file, Some(0), b"old"))?;
+        files.iter().flatten().chain([&lock]).try_for_each(|file| mount.write(file, Some(0), b"old"))?;
         mount.client.sync_as(&caller())?;
     }
     cut_off();
@@ -90,7 +90,8 @@ fn absent_mount(mount: &Mount, plan: &Plan, uses_lock: bool, cut_off: impl FnOnc
         deferred += result.map(|()| 1)?;
     }
     event!("{deferred} changes were deferred");
-    if uses_lock {
+    if let Some(hold) = hold {
+        is_clean &= mount.write_locked(&lock, hold, 0).is_ok();
         // A truncation is never deferred, so it is in transit during the cut.
         is_clean &= mount.truncate(&ledger, 0).is_ok();
     }
@@ -114,8 +115,8 @@ fn other_mount(mount: &Mount, plan: &Plan, uses_lock: bool) -> Result<()> {
     while uses_lock && mount.lock(&lock, 2).is_err() {
         thread::sleep(ms(100));
     }
-    for name in plan.iter().filter(|(.., is_rewritten)| *is_rewritten).map(|(name, ..)| name.as_str()).chain(["ledger"]) {
-        let kept = if_any(mount.lookup(dir, name))?.filter(|_| chance(0.5) || name == "ledger");
+    for name in plan.iter().filter(|(.., is_rewritten)| *is_rewritten).map(|(name, ..)| name.as_str()).chain(["ledger", "lock"]) {
+        let kept = if_any(mount.lookup(dir, name))?.filter(|_| chance(0.5) || ["ledger", "lock"].contains(&name));
         let content = if kept.is_some() { REWRITTEN } else { REPLACED };
         let mut file = match kept {
             Some(attr) => mount.open(attr.gfid, O_RDWR)?,
@@ -135,7 +136,9 @@ fn check(mount: &Mount, plan: &Plan, (deferred, is_clean): (usize, bool), [is_sh
         saved += &read(mount, entry.gfid)?;
     }
     require!(!is_short || (is_clean && saved.is_empty()), "a short cut has caused an error, or put this aside: {saved}");
-    require!(content(mount, dir, "ledger")?.as_deref() == Some(REWRITTEN), "a change under a lost lock has taken effect");
+    for name in ["ledger", "lock"] {
+        require!(content(mount, dir, name)?.as_deref() == Some(REWRITTEN), "a change of {name} under a lost lock has taken effect");
+    }
     let mut has_refused_file = false;
     for (name, change, is_rewritten) in &plan[..deferred] {
         let found = content(mount, dir, name)?;
