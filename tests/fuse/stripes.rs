@@ -168,14 +168,24 @@ import fcntl, os, signal, sys
 ours, theirs = (os.open(dir + '/image', os.O_RDWR | os.O_CREAT) for dir in sys.argv[1:3])
 fcntl.flock(ours, fcntl.LOCK_EX)
 os.pwrite(ours, bytes([1]) * (3 << 20), 8 << 20)
+os.fsync(ours)
+# These are deferred. Any of them may arrive before the mount stops, but none after the lock has passed on.
+for mib in 8, 9, 10: os.pwrite(ours, bytes([2]) * 4096, mib << 20)
 os.kill(int(sys.argv[3]), signal.SIGSTOP)
-try: fcntl.flock(theirs, fcntl.LOCK_EX)
+try:
+    fcntl.flock(theirs, fcntl.LOCK_EX)
+    inherited = os.pread(theirs, 3 << 20, 8 << 20)
 finally: os.kill(int(sys.argv[3]), signal.SIGCONT)
+assert inherited.replace(bytes([2]), bytes([1])) == bytes([1]) * (3 << 20), 'synced data is lost'
 for mib in 8, 9, 10:
     try: os.pwrite(ours, b'late', mib << 20)
     except OSError as e: print(e.errno, end=' ')
+try:
+    os.fsync(ours)
+    assert inherited.count(2) == 3 * 4096, 'fsync does not report the writes that were put aside'
+except OSError: pass
+assert os.pread(theirs, 3 << 20, 8 << 20) == inherited, 'the file has changed under its new holder'
 ";
     let errors = run(command(["python3", "-c", script]).args([&ours.dir, &theirs.dir]).arg(ours.process.pid().to_string()));
     assert_eq!(errors.trim(), "5 5 5");
-    assert!(fs::read(theirs.dir.join("image")).expect("read")[8 * MIB..] == vec![1; 3 * MIB]);
 }
