@@ -371,7 +371,8 @@ pub trait BrickStore: HealStore {
     /// Starts to read what `access` needs in the background, if running it now would make the calling thread wait for the disk.
     /// True: [`BrickStore::reap`] will return `token` with [`DataDone::Synced`]. False: nothing was started.
     ///
-    /// It is a hint. It changes nothing, and any operation may run with or without it.
+    /// It is a hint, and any operation may run with or without it. It changes nothing, except that before a truncation or fallocate it
+    /// may make the bucket dirty and remove the file's signature, since those take a sync.
     fn prefetch(&mut self, _token: u64, _access: Access<'_>) -> bool {
         false
     }

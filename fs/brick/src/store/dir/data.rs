@@ -1,6 +1,7 @@
 //! The data path: reads, writes and the start of fsyncs.
 //!
 //! A write waits until its bucket is durably dirty, and then until the removal of its file's signature is durable. Usually both hold already.
+//! A truncation or fallocate needs the same, and gets it from a [`Preparation`], or else blocks.
 
 use super::cache_policy::{self, CachePolicy, WINDOW_BYTES};
 use super::durability::{Durability, Fsync};
@@ -9,7 +10,8 @@ use super::queue::{IoQueue, Job::Data, Transfer};
 use super::sys::{self, At, Res};
 use crate::store::{DataDone, DataOp};
 use brickraft_engine::io::ring::FileOp;
-use brickraft_vocabulary::fop::{Errno, Gfid, PAYLOAD_BYTES_MAX, TimeSpec};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, TimeSpec};
+use brickraft_vocabulary::internal::effects::Change;
 use bytes::Bytes;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -30,6 +32,8 @@ pub enum Job {
     DirectWrite(Write, Instant),
     /// The number of the sync that makes the removal of a signature durable, and the write that waits for it.
     Unsign(u64, Write),
+    /// The same for a preparation, with its token and file.
+    Prepared(u64, u64, Gfid),
     /// A sync of the dirty bitmap, and what waits for it.
     Mark(Vec<Waiter>),
     Writeback,
@@ -40,6 +44,25 @@ pub enum Job {
 pub enum Waiter {
     Write(Write, TimeSpec),
     Fsync(Vec<Fsync>),
+    /// With its token, and the file if its signature is to be removed.
+    Preparation(u64, Gfid, Option<Arc<File>>),
+}
+
+/// The syncs that must precede a change of content which runs on the brick's thread. They do no harm if the change never comes.
+#[derive(Clone, Copy)]
+pub struct Preparation {
+    gfid: Gfid,
+    /// False for a truncation to nothing, which goes through the file system's journal.
+    must_unsign: bool,
+}
+
+impl Preparation {
+    /// `None`: `fop` is no such change, or is known to need no sync.
+    pub fn of(fop: &Fop, durability: &Durability) -> Option<Self> {
+        let (gfid, change @ (Change::Resize(..) | Change::Allocate { .. })) = fop.effects().change()? else { return None };
+        let must_unsign = !matches!(change, Change::Resize(0, _)) && !durability.content.is_known_unsigned(gfid);
+        (must_unsign || !durability.bitmap().covers_data(gfid)).then_some(Self { gfid, must_unsign })
+    }
 }
 
 pub struct Write {
@@ -113,6 +136,12 @@ impl DataPath {
         queue.reply(token, reply);
     }
 
+    /// Replies with [`DataDone::Synced`], always a success: the change itself reports what is wrong.
+    pub fn prepare(&mut self, queue: &mut IoQueue, index: &mut Index, durability: &mut Durability, token: u64, needs: Preparation) {
+        let Ok(file) = index.file(needs.gfid) else { return queue.reply(token, DataDone::Synced(Ok(()))) };
+        self.start_when_marked(queue, durability, vec![Waiter::Preparation(token, needs.gfid, needs.must_unsign.then_some(file))]);
+    }
+
     pub fn complete(&mut self, queue: &mut IoQueue, durability: &mut Durability, job: Job, result: Res<Transfer>) {
         match job {
             Job::Read(token) => queue.reply(token, DataDone::Read(result.map(|done| done.read))),
@@ -134,6 +163,16 @@ impl DataPath {
                 }
                 write.finish(queue, durability, Err(Errno::EIO));
             }
+            Job::Prepared(number, token, gfid) => {
+                durability.syncs.end_internal(queue, gfid, number, result.is_ok());
+                if result.is_err() {
+                    // The signature is gone from the cache but perhaps not from the disk, so no content may change.
+                    durability.latch();
+                }
+                // The file is not noted as unsigned: a repair that is ahead of the change may have signed it again.
+                durability.content.end_write(gfid);
+                queue.reply(token, DataDone::Synced(Ok(())));
+            }
             Job::Mark(mut ops) => {
                 let is_marked = durability.end_mark(result.map(drop)).is_ok();
                 // Newer notes belong to changes after these fsyncs. Writes are checked again: a checkpoint may have cleared their bits.
@@ -152,7 +191,7 @@ impl DataPath {
             return fail(queue, durability, ops);
         }
         let is_covered = |op: &mut Waiter| match op {
-            Waiter::Write(write, _) => durability.bitmap().covers_data(write.gfid),
+            Waiter::Write(Write { gfid, .. }, _) | Waiter::Preparation(_, gfid, _) => durability.bitmap().covers_data(*gfid),
             // Not every file system keeps the order of what is synced and what is not.
             Waiter::Fsync(_) => !durability.bitmap().has_notes(),
         };
@@ -162,7 +201,10 @@ impl DataPath {
         if let Some(waiters) = &mut self.waiters {
             waiters.append(&mut ops);
         } else if !ops.is_empty() {
-            let bucket = |op: &Waiter| if let Waiter::Write(write, _) = op { Some(write.gfid.bucket()) } else { None };
+            let bucket = |op: &Waiter| match op {
+                Waiter::Write(Write { gfid, .. }, _) | Waiter::Preparation(_, gfid, _) => Some(gfid.bucket()),
+                Waiter::Fsync(_) => None,
+            };
             let buckets: Vec<_> = ops.iter().filter_map(bucket).collect();
             let Ok(file) = durability.update_bitmap(|bitmap| bitmap.begin_mark(&buckets)) else { return fail(queue, durability, ops) };
             self.waiters = Some(Vec::new());
@@ -173,6 +215,18 @@ impl DataPath {
     fn start(&mut self, queue: &mut IoQueue, durability: &mut Durability, op: Waiter) {
         match op {
             Waiter::Fsync(fsyncs) => durability.syncs.start(queue, fsyncs),
+            Waiter::Preparation(token, gfid, file) => {
+                // It counts as a write meanwhile, so that other changes of the file do not rely on the removal.
+                match file.and_then(|file| Some((durability.content.begin_write(gfid, &file, TimeSpec::default()).ok()?, file))) {
+                    Some((true, file)) => {
+                        let number = durability.syncs.begin_internal(gfid);
+                        return queue.submit(Data(Job::Prepared(number, token, gfid)), FileOp::Fsync { file, data_only: false });
+                    }
+                    Some((false, _)) => drop(durability.content.end_write(gfid)),
+                    None => {}
+                }
+                queue.reply(token, DataDone::Synced(Ok(())));
+            }
             Waiter::Write(write, time) => match durability.content.begin_write(write.gfid, &write.file, time) {
                 Ok(false) => self.write(queue, durability, write),
                 Ok(true) => {
@@ -226,6 +280,7 @@ fn fail(queue: &mut IoQueue, durability: &mut Durability, ops: Vec<Waiter>) {
     for op in ops {
         match op {
             Waiter::Write(write, _) => queue.reply(write.token, DataDone::Write(Err(Errno::EIO))),
+            Waiter::Preparation(token, ..) => queue.reply(token, DataDone::Synced(Ok(()))),
             Waiter::Fsync(fsyncs) => fsyncs.iter().for_each(|(request, ..)| durability.syncs.fsync_ended(queue, *request, Err(Errno::EIO))),
         }
     }

@@ -326,7 +326,9 @@ impl BrickStore for DirStore {
     }
 
     fn prefetch(&mut self, token: u64, access: Access<'_>) -> bool {
-        self.prefetcher.start(&mut self.queue, &mut self.index, token, access)
+        let syncs = if let Access::Fop(fop) = access { data::Preparation::of(fop, &self.durability) } else { None };
+        self.prefetcher.start(&mut self.queue, &mut self.index, token, access, syncs)
+            || syncs.map(|syncs| self.data.prepare(&mut self.queue, &mut self.index, &mut self.durability, token, syncs)).is_some()
     }
 
     fn query(&mut self, fop: &Fop) -> FopResult {
@@ -413,9 +415,12 @@ impl BrickStore for DirStore {
             Job::Companion { token } => {
                 queue.reply(token, DataDone::Synced(result.map(drop).inspect_err(|_| self.durability.syncs.latch())))
             }
-            Job::Prefetch { token, outcome } => {
+            Job::Prefetch { token, outcome, then } => {
                 self.prefetcher.finished(outcome);
-                queue.reply(token, DataDone::Synced(Ok(())));
+                match then {
+                    Some(syncs) => self.data.prepare(queue, &mut self.index, &mut self.durability, token, syncs),
+                    None => queue.reply(token, DataDone::Synced(Ok(()))),
+                }
             }
         });
         // A sync may have failed.

@@ -20,7 +20,7 @@ pub enum Job {
     Sync(sync::Job),
     History { token: u64, counter: u64 },
     Companion { token: u64 },
-    Prefetch { token: u64, outcome: Prefetched },
+    Prefetch { token: u64, outcome: Prefetched, then: Option<data::Preparation> },
 }
 
 /// What an operation has transferred.

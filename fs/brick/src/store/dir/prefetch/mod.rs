@@ -10,6 +10,7 @@ mod budget;
 mod load;
 mod probe;
 
+use super::data::Preparation;
 use super::namespace::{index::Index, listing::Listings, query::entries_within};
 use super::queue::{IoQueue, Job};
 use super::sys;
@@ -78,8 +79,15 @@ impl Prefetcher {
         }
     }
 
-    /// False: the operation can run at once.
-    pub(super) fn start(&mut self, queue: &mut IoQueue, index: &mut Index, token: u64, access: Access<'_>) -> bool {
+    /// False: the operation need not wait for reads. Otherwise `then` comes back with the job.
+    pub(super) fn start(
+        &mut self,
+        queue: &mut IoQueue,
+        index: &mut Index,
+        token: u64,
+        access: Access<'_>,
+        then: Option<Preparation>,
+    ) -> bool {
         self.is_idle = false;
         let (mut needs, for_heal) = match access {
             Access::Fop(Fop::GetAttr { gfid }) if index.hint(*gfid).is_some() => return false,
@@ -126,7 +134,7 @@ impl Prefetcher {
         let is_started = queue.spawn_prefetch(move || {
             // The operation itself reports what is wrong.
             let ((), waited) = disk_wait(|| needs.iter().for_each(|need| loader.load(need, for_heal).unwrap_or_default()));
-            Job::Prefetch { token, outcome: Prefetched { work, waited } }
+            Job::Prefetch { token, outcome: Prefetched { work, waited }, then }
         });
         self.running += usize::from(is_started);
         self.is_idle = is_started && self.running == 1;

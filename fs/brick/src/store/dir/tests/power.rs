@@ -172,6 +172,27 @@ fn no_power_cut_brings_back_the_signature_of_content_that_was_overwritten() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_prefetch_does_the_syncs_that_a_truncation_needs_first() {
+    let (disk, token) = (Disk::new(), 1);
+    let mut store = brick_with_file(&disk);
+    store.heal_set_signature(FILE, Some(b"signed")).unwrap();
+    sys::sync_fs(store.index.root()).unwrap();
+    store.reset_dirty(&BucketSet::new()).unwrap();
+    let truncate = Fop::SetAttr { gfid: FILE, set: SetAttr { size: Some(10), ..SetAttr::default() } };
+    assert!(store.prefetch(token, Access::Fop(&truncate)));
+    super::cold::wait(&mut store, token);
+    assert!(store.durability.bitmap().covers_data(FILE));
+    disk.lose_power();
+    drop(store);
+    disk.unmount();
+    disk.mount();
+    let mut store = DirStore::open(Path::new(&disk.at("disk/brick"))).unwrap();
+    assert_eq!(store.heal_signature(FILE), Ok(None));
+    assert!(store.durability.bitmap().set().contains(FILE.bucket()));
+}
+
+#[test]
+#[ignore = "needs root"]
 fn an_fallocate_that_runs_out_of_space_changes_nothing() {
     use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FALLOC_ZERO_RANGE};
     let disk = Disk::new();
