@@ -21,6 +21,7 @@ mod overlaps;
 mod page_drop;
 mod pages;
 mod raise_size;
+mod recent_dirs;
 mod refresh;
 mod timeouts;
 mod transfers;

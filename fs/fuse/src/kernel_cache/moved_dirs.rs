@@ -5,6 +5,7 @@
 //! ever more rarely while the mount is idle.
 
 use super::notifier::Notifier;
+use super::recent_dirs::RecentDirs;
 use crate::filesystem::Res;
 use crate::nodes::{DEPTH_MAX, Nodes};
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE, User};
@@ -14,28 +15,20 @@ use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::wire::LEASE;
 use bytes::Bytes;
 use fuser::INodeNo;
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-/// Directories that are polled.
-const RECENT_MAX: usize = 16;
 /// The pages of a listing that are searched for a directory's new name.
 const PAGES_MAX: usize = 256;
 
-struct Recent {
-    /// The latest first, each with the user who used it.
-    dirs: VecDeque<(INodeNo, User)>,
-    used: Instant,
-    polled: Instant,
-}
-
 /// See the module's text.
 pub(crate) struct MovedDirs {
-    recent: Mutex<Recent>,
+    recent: RecentDirs,
+    polled: Mutex<Instant>,
     volume: Arc<dyn Translator>,
     nodes: Arc<Nodes>,
     notifier: Arc<Notifier>,
@@ -43,42 +36,33 @@ pub(crate) struct MovedDirs {
 
 impl MovedDirs {
     pub(super) fn new(volume: &Arc<dyn Translator>, nodes: &Arc<Nodes>, notifier: &Arc<Notifier>) -> Self {
-        let recent = Mutex::new(Recent { dirs: VecDeque::new(), used: Instant::now(), polled: Instant::now() });
-        Self { recent, volume: Arc::clone(volume), nodes: Arc::clone(nodes), notifier: Arc::clone(notifier) }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().expect("no panic holds it")
+        let (recent, polled) = (RecentDirs::new(), Mutex::new(Instant::now()));
+        Self { recent, polled, volume: Arc::clone(volume), nodes: Arc::clone(nodes), notifier: Arc::clone(notifier) }
     }
 
     /// The kernel has asked for a directory.
     pub(crate) fn used(&self, ino: INodeNo, user: User) {
-        let mut recent = self.lock();
-        recent.dirs.retain(|(other, _)| *other != ino);
-        recent.dirs.truncate(RECENT_MAX - 1);
-        recent.dirs.push_front((ino, user));
-        recent.used = Instant::now();
+        self.recent.note(ino, Some(user));
     }
 
     /// A directory may be about to move.
     pub(super) fn recalled(&self, ino: INodeNo) {
-        let user = self.lock().dirs.iter().find(|(other, _)| *other == ino).map(|(_, user)| *user);
-        self.used(ino, user.unwrap_or_else(User::of_process));
+        self.recent.note(ino, None);
     }
 
     pub(super) fn poll(&self) {
-        let (mut recent, now) = (self.lock(), Instant::now());
-        if now < recent.polled + (LEASE * 2).max((now - recent.used) / 4) {
+        let (dirs, now, mut seen) = (self.recent.latest_first(), Instant::now(), HashSet::new());
+        let mut polled = self.polled.lock().expect("no panic holds it");
+        if dirs.first().is_none_or(|(_, _, used)| now < *polled + (LEASE * 2).max((now - *used) / 4)) {
             return;
         }
-        recent.polled = now;
-        let (dirs, mut seen) = (recent.dirs.clone(), HashSet::new());
-        drop(recent);
-        for (dir, user) in dirs {
+        *polled = now;
+        drop(polled);
+        for (dir, user, _) in dirs {
             let ancestors = std::iter::successors(Some(dir), |ino| self.nodes.id_of(self.nodes.parent(*ino)?));
             let mut unseen = ancestors.take_while(|ino| seen.insert(*ino) && now.elapsed() < LEASE);
             if unseen.try_for_each(|ino| self.relocate(&Caller::new(0, user), ino)) == Err(Errno::ENOENT) {
-                self.lock().dirs.retain(|(other, _)| *other != dir);
+                self.recent.remove(dir);
             }
         }
     }

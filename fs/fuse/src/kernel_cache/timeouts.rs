@@ -10,7 +10,7 @@ use brickraft_vocabulary::invalidation::Invalidation;
 use brickraft_vocabulary::wire::LEASE;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 /// Other mounts are stalled for one part in so many of the time. A directory stays contended for as many lease periods.
@@ -19,6 +19,7 @@ const BACKOFF: u32 = 32;
 const OBJECTS_MAX: usize = 1 << 18;
 /// The size of the hash table of recalls. A collision costs one answer its timeout.
 const SLOTS: usize = 1024;
+const SHARDS: usize = 16;
 
 /// The number of recalls before a request began. It shows whether a recall has overtaken the answer.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,11 +48,17 @@ struct Cached {
     place: Option<(Gfid, bool)>,
 }
 
-struct State {
+/// What the kernel has of some of the objects.
+#[derive(Default)]
+struct Shard {
     /// By [`identity`].
     objects: HashMap<Gfid, Cached>,
-    /// When all names of, and in, the objects of a bucket have expired.
+    /// When all names of, and in, these objects have expired in each bucket.
     bucket_names: HashMap<Bucket, Instant>,
+}
+
+/// Decides where names are cached. It is locked after a shard, if both are needed.
+struct Stalls {
     /// Until when a directory's subdirectories (true) or other names (false) are not cached.
     contended: HashMap<(Gfid, bool), Instant>,
     /// When the timeouts that the mount's previous process gave have expired.
@@ -63,7 +70,7 @@ struct State {
     pruned: Instant,
 }
 
-impl State {
+impl Stalls {
     fn contend(&mut self, place: (Gfid, bool), now: Instant) {
         if self.contended.len() < OBJECTS_MAX {
             self.contended.insert(place, now + LEASE * BACKOFF);
@@ -84,9 +91,11 @@ impl State {
 
 /// See the module's text.
 pub(crate) struct Timeouts {
-    state: Mutex<State>,
+    shards: [Mutex<Shard>; SHARDS],
+    stalls: RwLock<Stalls>,
     recalls: AtomicU64,
-    /// The number of the latest recall of the objects and buckets with each hash. Written with `state` locked.
+    /// The number of the latest recall of the objects and buckets with each hash. A recall writes it before it locks a shard, and a reply
+    /// reads it with its shard locked. So either the reply sees the recall, or the recall sees the reply.
     latest: Vec<AtomicU64>,
 }
 
@@ -100,18 +109,25 @@ const fn bucket_slot(bucket: Bucket) -> usize {
 
 impl Timeouts {
     pub(super) fn new(now: Instant) -> Self {
-        let (objects, bucket_names, contended) = Default::default();
-        let state = Mutex::new(State { objects, bucket_names, contended, inherited: now, stalled: now, refilled: now, pruned: now });
-        Self { state, recalls: AtomicU64::new(0), latest: (0..SLOTS).map(|_| AtomicU64::new(0)).collect() }
+        let stalls = RwLock::new(Stalls { contended: HashMap::new(), inherited: now, stalled: now, refilled: now, pruned: now });
+        Self { shards: Default::default(), stalls, recalls: AtomicU64::new(0), latest: (0..SLOTS).map(|_| AtomicU64::new(0)).collect() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic holds it")
+    fn shard(&self, gfid: Gfid) -> MutexGuard<'_, Shard> {
+        self.shards[object_slot(identity(gfid)) % SHARDS].lock().expect("no panic holds it")
+    }
+
+    fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, Shard>> {
+        self.shards.iter().map(|shard| shard.lock().expect("no panic holds it"))
+    }
+
+    fn stalls(&self) -> RwLockWriteGuard<'_, Stalls> {
+        self.stalls.write().expect("no panic holds it")
     }
 
     /// The kernel may have anything from the mount's previous process.
     pub(crate) fn inherit(&self, now: Instant) {
-        self.lock().inherited = now + LEASE + MARGIN;
+        self.stalls().inherited = now + LEASE + MARGIN;
     }
 
     /// To be taken before the volume is asked.
@@ -127,7 +143,7 @@ impl Timeouts {
 
     fn stamp(&self, slots: impl Iterator<Item = usize>) {
         let number = self.recalls.fetch_add(1, SeqCst) + 1;
-        slots.for_each(|slot| self.latest[slot].store(number, SeqCst));
+        slots.for_each(|slot| _ = self.latest[slot].fetch_max(number, SeqCst));
     }
 
     /// Limits and records the timeouts of a reply. `place` is the object's directory, and whether it is a directory itself.
@@ -137,16 +153,17 @@ impl Timeouts {
         if ttl == Ttl::default() {
             return ttl;
         }
-        let (mut state, now, parent) = (self.lock(), Instant::now(), place.map(|(parent, _)| parent));
-        if self.is_overtaken(ticket, gfid, parent) || state.objects.len() >= OBJECTS_MAX {
+        let (mut shard, now, parent) = (self.shard(gfid), Instant::now(), place.map(|(parent, _)| parent));
+        if self.is_overtaken(ticket, gfid, parent) || shard.objects.len() >= OBJECTS_MAX / SHARDS {
             return Ttl::default();
         }
         if !is_exclusive {
+            let caches_names = |place| self.stalls.read().expect("no panic holds it").caches_names(place, now);
             // Long enough for a burst of system calls, and short beside the margin.
-            ttl.name = if place.is_some_and(|place| state.caches_names(place, now)) { ttl.name.min(MARGIN / 2) } else { Duration::ZERO };
+            ttl.name = if place.is_some_and(caches_names) { ttl.name.min(MARGIN / 2) } else { Duration::ZERO };
         }
         let (bucket, names) = (gfid.bucket(), now + ttl.name + MARGIN);
-        let cached = state.objects.entry(identity(gfid)).or_insert(Cached { bucket, attributes: now, names: now, place });
+        let cached = shard.objects.entry(identity(gfid)).or_insert(Cached { bucket, attributes: now, names: now, place });
         cached.bucket = bucket;
         if !ttl.attributes.is_zero() {
             // It always advances, so that `invalidated` notices this reply.
@@ -155,55 +172,62 @@ impl Timeouts {
         if !ttl.name.is_zero() {
             (cached.names, cached.place) = (cached.names.max(names), place);
             for bucket in parent.map(|parent| parent.bucket()).filter(|other| *other != bucket).into_iter().chain([bucket]) {
-                state.bucket_names.entry(bucket).and_modify(|until| *until = names.max(*until)).or_insert(names);
+                shard.bucket_names.entry(bucket).and_modify(|until| *until = names.max(*until)).or_insert(names);
             }
         }
         ttl
     }
 
     pub(super) fn recall(&self, object: &Invalidation, now: Instant) -> Recalled {
-        let (mut state, mut attributes, mut in_use) = (self.lock(), Vec::new(), now);
+        let (mut attributes, mut in_use) = (Vec::new(), now);
         self.stamp([object_slot(object.gfid)].into_iter());
-        if let Some(cached) = state.objects.get(&identity(object.gfid)) {
+        if let Some(cached) = self.shard(object.gfid).objects.get(&identity(object.gfid)) {
             attributes.extend((now < cached.attributes).then_some((object.gfid, cached.attributes)));
             if object.names && now < cached.names {
                 in_use = in_use.max(cached.names);
-                cached.place.into_iter().for_each(|place| state.contend(place, now));
+                cached.place.into_iter().for_each(|place| self.stalls().contend(place, now));
             }
         }
-        Recalled { attributes, in_use: state.stall(in_use, now) }
+        Recalled { attributes, in_use: self.stalls().stall(in_use, now) }
     }
 
     pub(super) fn recall_buckets(&self, buckets: &HashSet<Bucket>, now: Instant) -> Recalled {
-        let mut state = self.lock();
+        let (mut attributes, mut in_use) = (Vec::new(), now);
         self.stamp(buckets.iter().copied().map(bucket_slot));
-        let affected = state.objects.iter().filter(|(_, cached)| now < cached.attributes && buckets.contains(&cached.bucket));
-        let attributes = affected.map(|(gfid, cached)| (*gfid, cached.attributes)).collect();
-        let in_use = buckets.iter().filter_map(|bucket| state.bucket_names.get(bucket).copied()).fold(now, Instant::max);
-        Recalled { attributes, in_use: state.stall(in_use, now) }
+        for shard in self.shards() {
+            let affected = shard.objects.iter().filter(|(_, cached)| now < cached.attributes && buckets.contains(&cached.bucket));
+            attributes.extend(affected.map(|(gfid, cached)| (*gfid, cached.attributes)));
+            in_use = buckets.iter().filter_map(|bucket| shard.bucket_names.get(bucket).copied()).fold(in_use, Instant::max);
+        }
+        Recalled { attributes, in_use: self.stalls().stall(in_use, now) }
     }
 
     /// Another mount changes names in this directory, so it is likely to remove files there.
     pub(super) fn listing_recalled(&self, dir: Gfid, now: Instant) {
-        self.lock().contend((dir, false), now);
+        self.stalls().contend((dir, false), now);
     }
 
     /// The kernel has dropped the attributes that were to expire at `until`.
     pub(super) fn invalidated(&self, gfid: Gfid, until: Instant) {
-        if let Some(cached) = self.lock().objects.get_mut(&identity(gfid)).filter(|cached| cached.attributes == until) {
+        if let Some(cached) = self.shard(gfid).objects.get_mut(&identity(gfid)).filter(|cached| cached.attributes == until) {
             cached.attributes = Instant::now();
         }
     }
 
     /// Forgets what has expired.
     pub(super) fn prune(&self, now: Instant) {
-        let state = &mut *self.lock();
-        if state.pruned + LEASE <= now {
-            state.pruned = now;
-            state.objects.shrink_to(2 * state.objects.len());
-            state.objects.retain(|_, cached| now < cached.attributes.max(cached.names));
-            state.bucket_names.retain(|_, until| now < *until);
-            state.contended.retain(|_, until| now < *until);
+        let mut stalls = self.stalls();
+        if now < stalls.pruned + LEASE {
+            return;
+        }
+        stalls.pruned = now;
+        stalls.contended.retain(|_, until| now < *until);
+        drop(stalls);
+        for mut shard in self.shards() {
+            let Shard { objects, bucket_names } = &mut *shard;
+            objects.shrink_to(2 * objects.len());
+            objects.retain(|_, cached| now < cached.attributes.max(cached.names));
+            bucket_names.retain(|_, until| now < *until);
         }
     }
 }
