@@ -33,11 +33,13 @@ pub(super) struct Revocation {
     pub serial: u64,
     /// The keys of its additions.
     additions: BTreeSet<String>,
+    /// Its places in [`Revocations::index`].
+    indexed: BTreeSet<Option<Bucket>>,
 }
 
 impl Revocation {
     fn new(id: u64, watched: Watched) -> Self {
-        Self { id, changes: ChangeSet::new(watched), serial: 0, additions: BTreeSet::new() }
+        Self { id, changes: ChangeSet::new(watched), serial: 0, additions: BTreeSet::new(), indexed: BTreeSet::new() }
     }
 
     fn key(&self) -> String {
@@ -50,6 +52,7 @@ impl Revocation {
             let key = format!("{}:{:016x}", self.key(), random::<u64>());
             self.serial = queue.put(key.clone(), &new);
             if self.changes.is_everything() {
+                queue.barrier = self.serial;
                 std::mem::take(&mut self.additions).into_iter().for_each(|key| queue.delete(key));
             }
             self.additions.insert(key);
@@ -83,15 +86,17 @@ impl Revocations {
         self.all.get_mut(&key)
     }
 
-    fn add_to_index(&mut self, key: Key) {
+    fn update_index(&mut self, key: Key) {
+        let Some(revocation) = self.all.get_mut(&key) else { return };
         let mut buckets = BTreeSet::new();
-        for bucket in self.all.get(&key).into_iter().flat_map(|revocation| revocation.changes.buckets()) {
+        for bucket in revocation.changes.buckets() {
             if buckets.insert(Some(bucket)) && buckets.len() > INDEXED_BUCKETS_MAX {
                 buckets = [None].into();
                 break;
             }
         }
-        self.index.extend(buckets.into_iter().map(|bucket| (bucket, key)));
+        std::mem::replace(&mut revocation.indexed, buckets).into_iter().for_each(|bucket| _ = self.index.remove(&(bucket, key)));
+        self.index.extend(revocation.indexed.iter().map(|bucket| (*bucket, key)));
     }
 
     /// The revoked session has delivered the creation of an object. If that `is_new`, nobody else has changed it.
@@ -101,6 +106,7 @@ impl Revocations {
         if is_new {
             revocation.changes.note_private(gfid);
         }
+        revocation.indexed.insert(Some(gfid.bucket()));
         self.index.insert((Some(gfid.bucket()), key));
     }
 
@@ -127,16 +133,11 @@ impl Revocations {
                 serial = serial.max(revocation.serial);
             }
             // It has stopped watching buckets.
-            if revocation.changes.is_everything() && self.index.remove(&(None, key)) {
-                self.add_to_index(key);
+            if revocation.changes.is_everything() && revocation.indexed.contains(&None) {
+                self.update_index(key);
             }
         }
-        if queue.last() == queue.committed {
-            return serial;
-        }
-        // These have no further marks, so every request relies on their last one.
-        let complete = self.all.iter().filter(|((revoked, _), revocation)| *revoked != session && revocation.changes.is_everything());
-        complete.map(|(_, revocation)| revocation.serial).fold(serial, u64::max)
+        if queue.barrier > queue.committed { serial.max(queue.barrier) } else { serial }
     }
 
     pub fn add(&mut self, queue: &mut WriteQueue, (session, origin): Key, watched: Watched) {
@@ -144,12 +145,12 @@ impl Revocations {
             let new = Revocation::new(wall().sec.cast_unsigned() << 32 | u64::from(random::<u32>()), watched.clone());
             Revocation { serial: queue.put(new.key(), &Record { session, origin, watched }), ..new }
         });
-        self.add_to_index((session, origin));
+        self.update_index((session, origin));
     }
 
     pub fn remove(&mut self, queue: &mut WriteQueue, of: Key) {
         if let Some(revocation) = self.all.remove(&of) {
-            self.index.retain(|(_, key)| *key != of);
+            revocation.indexed.iter().for_each(|bucket| _ = self.index.remove(&(*bucket, of)));
             [revocation.key()].into_iter().chain(revocation.additions).for_each(|key| queue.delete(key));
         }
     }
@@ -176,7 +177,7 @@ impl Revocations {
         }
         self.all.retain(|(_, origin), revocation| own == Some(*origin) || stored.contains_key(&revocation.id));
         self.index.clear();
-        Vec::from_iter(self.all.keys().copied()).into_iter().for_each(|key| self.add_to_index(key));
+        Vec::from_iter(self.all.keys().copied()).into_iter().for_each(|key| self.update_index(key));
     }
 
     pub fn stop_tracking_old(&mut self, queue: &mut WriteQueue) {

@@ -42,6 +42,8 @@ pub(super) struct WriteQueue {
     /// Bounded by the sessions and their revocations' marks: no member changes again before its last change is committed.
     pending: VecDeque<RecordChange>,
     pub committed: u64,
+    /// The serial number of the last mark that everything has changed. Its revocation gets no further marks, so all requests rely on it.
+    pub barrier: u64,
 }
 
 impl WriteQueue {
