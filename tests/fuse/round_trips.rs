@@ -4,6 +4,7 @@
 use crate::cluster::{Cluster, Mount, PATIENCE};
 use crate::stats::{json, mount};
 use crate::support::{command, run, wait_for};
+use brickraft_fs::fop::Gfid;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
@@ -38,27 +39,42 @@ fn mounts_that_create_in_turns_send_only_lookups_and_creates_and_stat_stays_exac
     }
 }
 
-#[test]
-fn mounts_that_write_records_in_turns_keep_their_leases_and_see_all_records() {
-    const RECORD: usize = 5000;
+/// Three mounts write 600 records in turns, from the offset `start` on. The second half must take fewer than `cost_max` round trips.
+fn write_records_in_turns(cluster: &Cluster, (start, record): (usize, usize), cost_max: u64) {
     const RECORDS: usize = 600;
-    let cluster = Cluster::start();
-    cluster.create("v", 2, &[0, 1]);
-    let (mounts, mut names) = (["a", "b", "c"].map(|on| mount(&cluster, on)), 0_usize..);
-    let content: Vec<u8> = (0..RECORD * RECORDS).map(|at| (at / RECORD % 251) as u8 + 1).collect();
-    wait_for("under a round trip for two records", PATIENCE, || {
+    let (mounts, mut names) = (["a", "b", "c"].map(|on| mount(cluster, on)), 0_usize..);
+    let content: Vec<u8> =
+        (0..start + record * RECORDS).map(|at| at.checked_sub(start).map_or(0, |at| (at / record % 251) as u8 + 1)).collect();
+    wait_for("few round trips for each record", PATIENCE, || {
         let name = names.next()?.to_string();
         let files = mounts.each_ref().map(|mount| File::create(mount.dir.join(&name)).expect("create"));
         let write = |numbers: std::ops::Range<usize>| {
-            numbers.for_each(|n| files[n % 3].write_all_at(&content[n * RECORD..][..RECORD], (n * RECORD) as u64).expect("write"));
+            for (file, at) in numbers.map(|n| (&files[n % 3], start + n * record)) {
+                file.write_all_at(&content[at..][..record], at as u64).expect("write");
+            }
         };
         write(0..RECORDS / 2);
-        assert!(fs::read(mounts[0].dir.join(&name)).expect("read") == content[..RECORDS / 2 * RECORD], "in the midst");
+        assert!(fs::read(mounts[0].dir.join(&name)).expect("read") == content[..start + RECORDS / 2 * record], "in the midst");
         let cost = round_trips(&mounts, || write(RECORDS / 2..RECORDS));
         assert!(mounts.iter().all(|mount| fs::read(mount.dir.join(&name)).expect("read") == content), "at the end");
+        fs::remove_file(mounts[0].dir.join(&name)).expect("unlink");
         println!("{cost} round trips");
-        (cost < RECORDS as u64 / 4).then_some(())
+        (cost < cost_max).then_some(())
     });
+}
+
+#[test]
+fn mounts_that_write_records_in_turns_keep_their_leases_and_see_all_records() {
+    let cluster = Cluster::start();
+    cluster.create("v", 2, &[0, 1]);
+    write_records_in_turns(&cluster, (0, 5000), 150);
+}
+
+#[test]
+fn mounts_that_write_records_of_a_striped_file_in_turns_keep_their_leases_too() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0, 1]);
+    write_records_in_turns(&cluster, (9 << 20, 15_000), 450);
 }
 
 #[test]
@@ -117,16 +133,21 @@ fn a_move_between_trees_asks_nothing_that_the_mount_has_just_learned() {
     // Between two groups the transaction takes four, and the background work of many is shared.
     wait_for("under six round trips for each move", PATIENCE, || {
         let round = rounds.next()?;
-        let path = |mount: usize, dir: &str, name: u64| mounts[mount].dir.join(format!("{dir}{round}/{name}"));
-        ["from", "to"].iter().for_each(|dir| fs::create_dir(mounts[0].dir.join(format!("{dir}{round}"))).expect("mkdir"));
-        (0..FILES).for_each(|name| fs::write(path(0, "from", name), name.to_string()).expect("write"));
-        assert!(!path(1, "to", 0).exists());
-        let cost = round_trips(&mounts, || (0..FILES).for_each(|n| fs::rename(path(0, "from", n), path(0, "to", n)).expect("rename")));
+        // Each group has half of the buckets.
+        let is_in_group = |name: &String, group| usize::from(Gfid::directory_bucket(Gfid::ROOT, name.as_bytes()).0 >> 15) == group;
+        let dirs = [0, 1].map(|group| (0..).map(|n| format!("{round}.{n}")).find(|name| is_in_group(name, group)).expect("a name"));
+        let path = |mount: usize, dir: usize, name: u64| mounts[mount].dir.join(format!("{}/{name}", dirs[dir]));
+        dirs.iter().for_each(|dir| fs::create_dir(mounts[0].dir.join(dir)).expect("mkdir"));
+        let (from, to) = (0, 1);
+        (0..FILES).for_each(|name| fs::write(path(0, from, name), name.to_string()).expect("write"));
+        assert!(!path(1, to, 0).exists());
+        let cost = round_trips(&mounts, || (0..FILES).for_each(|n| fs::rename(path(0, from, n), path(0, to, n)).expect("rename")));
         println!("{cost} round trips");
         for (mount, name) in (0..2).flat_map(|mount| (0..FILES).map(move |name| (mount, name))) {
-            assert_eq!(fs::read_to_string(path(mount, "to", name)).expect("read"), name.to_string());
-            assert!(!path(mount, "from", name).exists());
+            assert_eq!(fs::read_to_string(path(mount, to, name)).expect("read"), name.to_string());
+            assert!(!path(mount, from, name).exists());
         }
+        assert!(cost >= 3 * FILES, "the directories are in one group");
         (cost < 6 * FILES).then_some(())
     });
 }

@@ -12,6 +12,7 @@ pub use implicit::{
 
 use crate::fop::Errno;
 use crate::killed;
+use crate::leases::Records;
 use brickraft_driver as driver;
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
@@ -75,6 +76,7 @@ pub struct Caller {
     lock_scope: Cell<Option<LockScope>>,
     replay_of: Option<usize>,
     purpose: Purpose,
+    records: Option<Records>,
     /// See [`Caller::within`].
     limit: Cell<Option<Duration>>,
     validity: Cell<Validity>,
@@ -136,6 +138,7 @@ impl Caller {
             lock_scope: Cell::new(None),
             replay_of: None,
             purpose: Purpose::Attributes,
+            records: None,
             limit: Cell::new(None),
             validity,
         }
@@ -243,6 +246,18 @@ impl Caller {
             Purpose::Reading => Some(0..0),
             _ => None,
         }
+    }
+
+    /// A caller that writes these records of a striped file's head or chunk next, and asks for their leases if it has to wait anyway.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn writing_records(self, records: Option<Records>) -> Self {
+        Self { records, ..self }
+    }
+
+    #[doc(hidden)]
+    pub const fn records(&self) -> Option<Records> {
+        self.records
     }
 
     /// A caller that needs only the owner, group and mode of an object. Its `GetAttr` need not wait for deferred writes.

@@ -18,6 +18,7 @@ mod holders;
 mod in_flight;
 mod messages;
 mod policy;
+mod records;
 mod registry;
 mod removals;
 mod rights;
@@ -30,6 +31,8 @@ pub use footprint::{Footprint, Resolver};
 pub use holders::Liveness;
 pub use in_flight::Ticket;
 pub use messages::{LeaseReply, LeaseRequest, Recall, SPLIT_LEASES, WANTED_MAX};
+#[doc(hidden)]
+pub use records::Records;
 pub use rights::{Parts, Rights, Scope};
 pub use table::{LeaseTable, Recalls, Wait};
 

@@ -89,6 +89,13 @@ impl Step {
         Self::Do { fop, through: Through::default(), bytes: 0 }
     }
 
+    /// An operation without data or a time of its own, whose failure does not end the request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn independent(fop: Fop) -> Self {
+        Self::Late { fop, bytes: 0, time: TimeSpec::default() }
+    }
+
     /// How much of the request's payload is this step's.
     #[must_use]
     pub const fn bytes(&self) -> usize {

@@ -7,7 +7,7 @@
 //! Each has its own lock. That of write-back is taken first, and no lock is held during a request.
 
 mod direct_reads;
-mod leases;
+pub(crate) mod leases;
 pub(crate) mod metadata;
 mod prefetch;
 #[cfg(test)]

@@ -9,7 +9,7 @@
 use crate::support::counts::count_down;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::mutation::LeaseMutation;
-use brickraft_driver::sync::{Mutex, MutexGuard};
+use brickraft_driver::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE, LockScope};
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
@@ -104,8 +104,12 @@ impl State {
         first.iter().chain(self.scopes.keys().filter(|id| Some(**id) != first)).map(|id| self.current(*id)).collect()
     }
 
+    fn holders_of(&self, file: Gfid) -> impl Iterator<Item = (&Owner, &Holder)> {
+        self.holders.range((file, 0, false)..=(file, u64::MAX, true))
+    }
+
     fn holder_of(&self, file: Gfid) -> Option<&Holder> {
-        self.holders.range((file, 0, false)..=(file, u64::MAX, true)).next().map(|(_, holder)| holder)
+        self.holders_of(file).next().map(|(_, holder)| holder)
     }
 
     fn add(&mut self, owner: Owner, holder: Holder, confirmed: Option<Confirmation>) {
@@ -144,12 +148,17 @@ fn session_of(caller: &Caller) -> Option<i32> {
 #[derive(Debug, Default)]
 pub(crate) struct LockFence {
     groups: OnceLock<Weak<dyn LockHomes>>,
-    state: Mutex<State>,
+    /// Every read and change looks at it.
+    state: RwLock<State>,
 }
 
 impl LockFence {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic holds it")
+    fn state(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().expect("no panic holds it")
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().expect("no panic holds it")
     }
 
     pub(crate) fn attach(&self, groups: Weak<dyn LockHomes>) {
@@ -200,7 +209,7 @@ impl LockFence {
 
     /// Begins a change, perhaps of one `file`: gives the caller its scope, and checks that scope's locks.
     pub(crate) fn enter(&self, caller: &Caller, file: Option<Gfid>) -> Result<(), Errno> {
-        let scopes = if LeaseMutation::IgnoreLostLock.is_on() { Vec::new() } else { self.state().scopes_of(caller, file) };
+        let scopes = if LeaseMutation::IgnoreLostLock.is_on() { Vec::new() } else { self.read().scopes_of(caller, file) };
         caller.set_lock_scope(scopes.first().copied());
         // Sooner than the sender would, which other processes wait for too.
         scopes.into_iter().try_for_each(|scope| self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 4).map(drop))
@@ -209,14 +218,13 @@ impl LockFence {
     /// Whether the scope that the caller has [entered](Self::enter) has the locks on `file` with this number.
     pub(crate) fn protects(&self, caller: &Caller, file: Gfid, hold: u64) -> bool {
         let Some(scope) = caller.lock_scope() else { return false };
-        let state = self.state();
-        let mut holders = state.holders.range((file, 0, false)..=(file, u64::MAX, true));
-        holders.any(|(owner, holder)| (holder.scope, holder.hold) == (scope.id, hold) && !state.ending.contains(owner))
+        let state = self.read();
+        state.holders_of(file).any(|(owner, holder)| (holder.scope, holder.hold) == (scope.id, hold) && !state.ending.contains(owner))
     }
 
     /// A file was read. Afterwards [`Translator::keeps`] tells whether its locks held until then.
     pub(crate) fn note_read(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
-        let hold = self.state().holder_of(file).map(|holder| holder.hold);
+        let hold = self.read().holder_of(file).map(|holder| holder.hold);
         let Some((hold, groups)) = hold.and_then(|hold| Some((hold, self.groups.get()?.upgrade()?))) else { return Ok(()) };
         match groups.confirm_hold(&caller.clone(), hold, &|known| driver::since(known.time) < known.lasts / 2) {
             Ok(_) | Err(Errno::ESTALE) => Ok(()),
@@ -231,7 +239,7 @@ impl LockFence {
     }
 
     pub(crate) fn is_lost(&self, caller: &Caller) -> bool {
-        caller.lock_scope().is_some_and(|scope| self.state().current(scope.id) != scope)
+        caller.lock_scope().is_some_and(|scope| self.read().current(scope.id) != scope)
     }
 
     /// The error for a change that was not sent again.
@@ -251,7 +259,7 @@ impl LockFence {
         began @ LockScope { id, .. }: LockScope,
         is_recent: IsRecent<'_>,
     ) -> Result<Option<Confirmation>, Errno> {
-        let state = self.state();
+        let state = self.read();
         match state.scopes.get(&id) {
             _ if state.current(id) != began => return Err(Errno::EIO),
             None => return Ok(None),

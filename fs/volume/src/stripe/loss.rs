@@ -74,9 +74,13 @@ impl<V: Translator> Stripe<V> {
 
     /// The head of a file that is about to be changed. A torn file is truncated, and the result is [`WRONG_LAYOUT`].
     pub(super) fn head_for_change(&self, caller: &Caller, file: Gfid) -> Result<SizedHead, Errno> {
-        let head = self.groups.chunks.sized_head(caller, file)?;
+        self.prepare_change(caller, self.groups.chunks.sized_head(caller, file)?)
+    }
+
+    /// The same with a head that the caller has.
+    pub(super) fn prepare_change(&self, caller: &Caller, head: SizedHead) -> Result<SizedHead, Errno> {
         if self.torn_size(caller, &head)?.is_some() {
-            return self.roll_back(caller, file).and(Err(WRONG_LAYOUT));
+            return self.roll_back(caller, head.attr.gfid).and(Err(WRONG_LAYOUT));
         }
         if head.sizes.has_unsynced_tail() {
             self.schedule_checkpoint(caller, &head);

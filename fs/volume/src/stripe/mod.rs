@@ -18,8 +18,10 @@ mod sync;
 mod usage;
 mod write;
 
+use crate::cache::leases::strides::Stride;
 use crate::cache::writeback::last_outcome;
 use crate::distribute::Distribute;
+use crate::support::shards::{SHARDS, Shards};
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::WriteErrors;
@@ -48,6 +50,7 @@ struct FileState {
     unsynced: sync::Unsynced,
     health: loss::Health,
     tickets: fencing::Tickets,
+    stride: Stride,
     /// The layout's count of holes may be out of date.
     has_new_holes: bool,
 }
@@ -56,7 +59,7 @@ struct FileState {
 pub(crate) struct Stripe<V> {
     pub(crate) groups: Arc<Distribute<V>>,
     errors: Arc<WriteErrors>,
-    files: Mutex<Lru<Gfid, Arc<Mutex<FileState>>>>,
+    files: Shards<Lru<Gfid, Arc<Mutex<FileState>>>>,
     checkpoints: checkpoints::Schedule,
     /// Open files whose chunks may have errors from the previous process of the mount.
     inherited: Mutex<BTreeSet<Gfid>>,
@@ -105,7 +108,7 @@ impl<V: Translator> Stripe<V> {
         Self {
             groups,
             errors,
-            files: Mutex::new(Lru::new(FILES_MAX)),
+            files: Shards::new(|| Lru::new(FILES_MAX / SHARDS)),
             checkpoints: checkpoints::Schedule::default(),
             inherited: Mutex::default(),
             has_met_stripes: AtomicBool::new(false),
@@ -118,7 +121,7 @@ impl<V: Translator> Stripe<V> {
     }
 
     fn state(&self, file: Gfid) -> Arc<Mutex<FileState>> {
-        let mut files = lock(&self.files);
+        let mut files = self.files.of_object(file);
         files.get(file).unwrap_or_else(|| {
             let state = Arc::default();
             files.put(file, Arc::clone(&state));
@@ -127,7 +130,7 @@ impl<V: Translator> Stripe<V> {
     }
 
     fn known_state(&self, file: Gfid) -> Option<Arc<Mutex<FileState>>> {
-        self.is_active().then(|| lock(&self.files).get(file)).flatten()
+        self.is_active().then(|| self.files.of_object(file).get(file)).flatten()
     }
 
     /// What an error of a chunk means for its file.

@@ -178,7 +178,7 @@ impl<V: Translator> Stripe<V> {
 
     fn forward_errors(&self, file: Gfid, chunks: &[Gfid]) {
         // A concurrent fsync must find each error either at the chunk or at the file.
-        let _atomic = lock(&self.files);
+        let _atomic = self.files.of_object(file);
         chunks.iter().filter_map(|chunk| self.errors.take(*chunk).err()).for_each(|e| self.errors.record(file, e));
     }
 

@@ -10,6 +10,7 @@ use brickraft_vocabulary::steps::Outcome;
 use brickraft_vocabulary::stripe::{Column, Extent, HEAD_BYTES_MIN, SizeOp, StripeOp, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
+use std::ops::Range;
 
 /// A file, and the conditions of the handle through which it is changed.
 pub(super) type Handle = (Gfid, Through);
@@ -39,10 +40,24 @@ impl<V: Translator> Stripe<V> {
         Ok(Reply::Written { len, attr })
     }
 
+    /// The head for a write to an extent, without the recall of all writers beyond the end of the file that its exact size would take.
+    /// `None`: the write may add an extent, or hide that the file is torn. A mount with a checkpoint to come finds that out then.
+    fn head_without_size(&self, caller: &Caller, file: Gfid, range: Range<u64>) -> Result<Option<SizedHead>, Errno> {
+        let caller = &caller.clone().using_range(0..0);
+        let head = self.groups.chunks.sized_head(caller, file)?;
+        let is_enough =
+            head.layout.column_at(range.start).is_some() && (range.end <= head.attr.size || self.checkpoints.is_scheduled(file));
+        is_enough.then(|| self.prepare_change(caller, head)).transpose()
+    }
+
     /// Writes as much of `data` as goes to one object.
     fn write_piece(&self, caller: &Caller, handle @ (file, through): Handle, at: u64, data: &[u8]) -> Result<(u32, Attr), Errno> {
-        let using = |len: u64| caller.clone().using_range(at..at + len);
-        let head = self.head_for_change(&using(data.len() as u64), file)?;
+        let records = lock(&self.state(file)).stride.note(at, data.len());
+        let using = |len: u64| caller.clone().using_range(at..at + len).writing_records(records);
+        let head = match records.map(|_| self.head_without_size(caller, file, at..at + data.len() as u64)).transpose()?.flatten() {
+            Some(head) => head,
+            None => self.head_for_change(&using(data.len() as u64), file)?,
+        };
         let (extent, end) = self.place(caller, (&head, through), at..at, Some(&[]))?;
         let up_to = |end: u64| &data[..(end - at).min(data.len() as u64) as usize];
         let (len, mut attr) = if let Some(extent) = extent {
@@ -54,7 +69,8 @@ impl<V: Translator> Stripe<V> {
             if let Some(size) = self.size_if_short(caller, &head, column)?.filter(|size| column.file_offset(*size) < at) {
                 return Err(damaged(&head, column, size));
             }
-            let (len, _) = match written(self.change_chunk(caller, handle, gfid, &Fop::Write { gfid, offset }, up_to(end))) {
+            let writer = &caller.clone().writing_records(records.and_then(|records| records.in_chunk(at, offset, extent.buckets.len())));
+            let (len, _) = match written(self.change_chunk(writer, handle, gfid, &Fop::Write { gfid, offset }, up_to(end))) {
                 // The file goes on in a new extent, without the group that is full.
                 Err(e) if self.groups.router.is_out_of_space(e) => {
                     self.groups.chunks.avoid_group_of(gfid);

@@ -14,7 +14,7 @@ use brickraft_driver::collections::HashMap;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::MutexGuard;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
@@ -266,7 +266,7 @@ impl<V: LeaseClient> Prefetcher<V> {
         drop(leased);
         let opens = files.iter().map(|&(gfid, _)| Fop::Open { gfid, flags: 0 });
         let reads = files.iter().map(|&(gfid, len)| Fop::Read { gfid, offset: 0, len });
-        let late = |fop| Step::Late { fop, bytes: 0, time: TimeSpec::default() };
+        let late = Step::independent;
         let steps: Vec<Step> = opens.chain(reads).map(late).collect();
         let Ok(outcomes) = self.ask(caller, &steps) else { return false };
         self.writeback.release(caller, files.iter().zip(&outcomes).filter(|(_, open)| open.is_ok()).map(|((gfid, _), _)| *gfid));

@@ -12,7 +12,7 @@ use crate::group::lease::LeaseClient;
 use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{DirEntry, Errno, Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{DirEntry, Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::leases::{Parts, Rights};
 use brickraft_vocabulary::listing::PAGE_BYTES;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
@@ -68,7 +68,7 @@ impl State {
         let unknown = |gfid: &&Gfid| {
             cache.leases().reads(**gfid, &Parts::PERMISSIONS) && !cache.object(**gfid).is_some_and(|object| object.lacks(name))
         };
-        let ask = |gfid: &Gfid| Step::Late { fop: Fop::GetXattr { gfid: *gfid, name: name.clone() }, bytes: 0, time: TimeSpec::default() };
+        let ask = |gfid: &Gfid| Step::independent(Fop::GetXattr { gfid: *gfid, name: name.clone() });
         self.listed[at..].iter().filter(unknown).take(LATE_MAX).map(ask).collect()
     }
 }

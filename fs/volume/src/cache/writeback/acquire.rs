@@ -153,18 +153,25 @@ impl<V: LeaseClient> WriteBack<V> {
             return None;
         }
         let mut request = LeaseRequest::wanting(wanted.to_vec());
+        let mut records = None;
         match single(steps) {
-            Some((Fop::Stripe { .. }, through, _)) if through.fence != UNCACHED => request.range = caller.range(),
+            Some((Fop::Stripe { gfid, op }, through, _)) if through.fence != UNCACHED => {
+                request.range = caller.range();
+                let is_commit = matches!(op, StripeOp::Commit { .. }) && through == Through::default();
+                records = is_commit.then_some(*gfid).zip(caller.records());
+            }
             Some((fop, through, _)) if fop.effects().is_change() && through == Through::default() && !state.is_bypassed() => {
                 request.wanted = state.ahead.wanted(&state.cache, fop, state.cache.missing_rights(caller, fop, 0));
-                // A primary below format level 5 refuses several ranges.
-                if let (&Fop::Write { gfid, offset }, true) = (fop, self.volume.has_session()) {
-                    state.strides.note(gfid, offset, steps.iter().map(Step::bytes).sum());
-                    request.wanted = state.strides.wanted(gfid).map_or(request.wanted, |records| vec![(gfid, records)]);
+                if let Fop::Write { gfid, offset } = *fop {
+                    records = Some(gfid).zip(caller.records().or(state.strides.note(gfid, offset, steps.iter().map(Step::bytes).sum())));
                 }
             }
             // Only a change is a reason to take leases from other mounts.
             _ => request.is_optional = true,
+        }
+        // A primary below format level 5 refuses several ranges.
+        if let Some((gfid, records)) = records.filter(|_| self.volume.has_session() && !state.is_bypassed()) {
+            request.wanted = vec![(gfid, records.rights())];
         }
         Some(request)
     }

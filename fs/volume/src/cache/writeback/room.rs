@@ -5,7 +5,7 @@
 use crate::group::lease::RENEW_INTERVAL;
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
-use brickraft_vocabulary::fop::{Fop, Reply, StatFs, TimeSpec};
+use brickraft_vocabulary::fop::{Fop, Reply, StatFs};
 use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
@@ -58,7 +58,7 @@ impl Room {
         let mut state = self.state();
         let is_due = state.was_used && state.measured.max(state.carried).is_none_or(|last| driver::since(last) >= RENEW_INTERVAL);
         (is_due && request.steps.len() < LATE_MAX).then(|| {
-            request.steps.push(Step::Late { fop: Fop::StatFs, bytes: 0, time: TimeSpec::default() });
+            request.steps.push(Step::independent(Fop::StatFs));
             state.carried = Some(driver::now());
             state.used
         })
@@ -112,7 +112,7 @@ mod tests {
         let done = || Ok((Reply::Done, Bytes::new()));
         for (mut outcomes, is_ample) in [(vec![done(), Ok((Reply::StatFs(free), Bytes::new()))], true), (vec![Err(Errno::ENOTCONN)], false)]
         {
-            let step = Step::Late { fop: Fop::Release { gfid: Gfid::ROOT }, bytes: 0, time: TimeSpec::default() };
+            let step = Step::independent(Fop::Release { gfid: Gfid::ROOT });
             let (room, mut request) = (Room::default(), Request { steps: vec![step], payload: Bytes::new() });
             assert_eq!(room.add_question(&mut request), None);
             room.note_use();

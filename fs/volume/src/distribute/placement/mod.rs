@@ -1,6 +1,5 @@
 //! Chooses the bucket of each new file, directory and chunk.
 
-mod by_bucket;
 pub(super) mod capacity;
 mod data_sets;
 mod subtrees;

@@ -6,10 +6,12 @@
 //! one for each of many jobs, starts a subtree in a bucket of its own.
 //!
 //! A mount fills the subtrees that it has just started. It also fills an older one once it creates directories there without a pause.
-//! What the bricks have in that bucket then counts against the budget, so no number of such runs makes it large.
+//! What the bricks have in that bucket then counts against the budget, so no number of such runs makes it large. The mount stops when it
+//! finds that others are filling it too: a subtree that keeps many mounts busy needs all groups, however small it is.
 
 use super::Placement;
-use super::by_bucket::ByBucket;
+use crate::distribute::routing::requests::Objects;
+use crate::support::shards::Shards;
 use crate::support::timeouts::OPTIONAL;
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
@@ -31,17 +33,36 @@ const BURST_MIN: u32 = 32;
 /// A process that pauses for longer between two directories spends most of its time on other work.
 const PAUSE_MAX: Duration = Duration::from_millis(25);
 
+/// A mount counts the objects of an older subtree again when it has created so many there, and then after each fourfold increase.
+const RECOUNT_MIN: u64 = 64;
+
+/// A subtree that is being filled.
+#[derive(Clone, Copy)]
+struct Filling {
+    began: Instant,
+    weight: u64,
+    /// The objects that this mount has created.
+    created: u64,
+    /// Of an older subtree: its objects at the start, and the value of `created` at which they are counted again.
+    recount: Option<(u64, u64)>,
+}
+
+impl Filling {
+    fn new(weight: u64, objects: Option<u64>) -> Self {
+        Self { began: driver::now(), weight, created: 0, recount: objects.map(|objects| (objects, RECOUNT_MIN)) }
+    }
+}
+
 /// See the module's text.
 pub(super) struct Subtrees {
-    /// Since when each is being filled, and its weight.
-    filled: ByBucket<Lru<Bucket, (Instant, u64)>>,
+    filled: Shards<Lru<Bucket, Filling>>,
     /// When a directory has last left each bucket, and how many have left it in a burst.
     bursts: Mutex<Lru<Bucket, (Instant, u32)>>,
 }
 
 impl Default for Subtrees {
     fn default() -> Self {
-        Self { filled: ByBucket::new(|| Lru::new(SUBTREES_MAX)), bursts: Mutex::new(Lru::new(SUBTREES_MAX)) }
+        Self { filled: Shards::new(|| Lru::new(SUBTREES_MAX)), bursts: Mutex::new(Lru::new(SUBTREES_MAX)) }
     }
 }
 
@@ -52,7 +73,7 @@ impl Subtrees {
 
     /// A mkdir that `began` then has created `dir` in a bucket other than its parent's.
     pub(super) fn begin(&self, parent: Gfid, dir: Gfid, began: Instant) {
-        self.filled.of(dir.bucket()).put(dir.bucket(), (driver::now(), 0));
+        self.filled.of(dir.bucket()).put(dir.bucket(), Filling::new(0, None));
         let mut bursts = self.bursts();
         // A single pause may be the scheduler's.
         let next = |(last, count): (Instant, u32)| if began < last + PAUSE_MAX { count.saturating_add(1) } else { count / 2 };
@@ -60,9 +81,8 @@ impl Subtrees {
         bursts.put(parent.bucket(), (driver::now(), count));
     }
 
-    /// The weight of a subtree that is being filled.
-    fn weight(&self, bucket: Bucket) -> Option<u64> {
-        self.filled.of(bucket).get(bucket).filter(|(began, _)| driver::since(*began) < AGE_MAX).map(|(_, weight)| weight)
+    fn filling(&self, bucket: Bucket) -> Option<Filling> {
+        self.filled.of(bucket).get(bucket).filter(|filling| driver::since(filling.began) < AGE_MAX)
     }
 
     fn is_in_burst(&self, bucket: Bucket) -> bool {
@@ -77,9 +97,9 @@ impl Subtrees {
             Fop::Fallocate { gfid, len, .. } => (gfid, *len),
             _ => return,
         };
-        let mut all = self.filled.of(gfid.bucket());
-        if let Some((began, before)) = all.get(gfid.bucket()) {
-            all.put(gfid.bucket(), (began, before.saturating_add(weight)));
+        if let Some(filling) = self.filled.of(gfid.bucket()).get_mut(gfid.bucket()) {
+            filling.weight = filling.weight.saturating_add(weight);
+            filling.created += u64::from(fop.creates().is_some());
         }
     }
 }
@@ -91,23 +111,34 @@ impl<V: Translator> Placement<V> {
         if parent == Gfid::ROOT {
             return Ok(false);
         }
-        if subtrees.weight(bucket).is_none() && subtrees.is_in_burst(bucket) {
-            caller.waits()?;
-            let weight = caller.within(OPTIONAL, || self.weigh_subtree(caller, bucket));
-            subtrees.filled.of(bucket).put(bucket, (driver::now(), weight.unwrap_or(WEIGHT_MAX)));
+        match subtrees.filling(bucket) {
+            None if subtrees.is_in_burst(bucket) => {
+                caller.waits()?;
+                let weigh = |objects: Objects| {
+                    Filling::new(objects.len() as u64 * OBJECT_BYTES + self.disk_usage(caller, &objects), Some(objects.len() as u64))
+                };
+                let filling = caller.within(OPTIONAL, || self.objects_of_small(caller, bucket).map(weigh));
+                subtrees.filled.of(bucket).put(bucket, filling.unwrap_or_else(|| Filling::new(WEIGHT_MAX, None)));
+            }
+            Some(Filling { weight: ..WEIGHT_MAX, created, recount: Some((before, due)), .. }) if created >= due => {
+                caller.waits()?;
+                let objects = caller.within(OPTIONAL, || self.objects_of_small(caller, bucket));
+                if let Some(filling) = subtrees.filled.of(bucket).get_mut(bucket) {
+                    // Its own other threads have gone on meanwhile.
+                    let is_alone = objects.is_some_and(|objects| objects.len() as u64 <= before + filling.created * 3 / 2);
+                    (filling.weight, filling.recount) = (if is_alone { filling.weight } else { WEIGHT_MAX }, Some((before, 4 * created)));
+                }
+            }
+            _ => {}
         }
-        Ok(subtrees.weight(bucket).is_some_and(|weight| weight < WEIGHT_MAX))
+        Ok(subtrees.filling(bucket).is_some_and(|filling| filling.weight < WEIGHT_MAX))
     }
 
-    /// The weight of what the bricks have in a bucket. It stops at the budget.
-    fn weigh_subtree(&self, caller: &Caller, bucket: Bucket) -> Result<u64, Errno> {
-        let mut objects = Vec::new();
-        for page in self.router.object_pages(caller, bucket) {
-            objects.extend(page?);
-            if objects.len() as u64 * OBJECT_BYTES >= WEIGHT_MAX {
-                return Ok(WEIGHT_MAX);
-            }
-        }
-        Ok(objects.len() as u64 * OBJECT_BYTES + self.disk_usage(caller, &objects))
+    /// What the bricks have in a bucket. `None`: they did not answer, or the number of objects alone uses up the budget.
+    fn objects_of_small(&self, caller: &Caller, bucket: Bucket) -> Option<Objects> {
+        self.router.object_pages(caller, bucket).try_fold(Vec::new(), |mut objects, page| {
+            objects.extend(page.ok()?);
+            (objects.len() as u64 * OBJECT_BYTES < WEIGHT_MAX).then_some(objects)
+        })
     }
 }

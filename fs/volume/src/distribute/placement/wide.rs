@@ -11,9 +11,9 @@
 //! a stat and an rmdir would ask all groups. What fills disks is not names. The price is a second request for each such file.
 
 use super::Placement;
-use super::by_bucket::ByBucket;
 use super::capacity::FRESH;
 use super::data_sets::Run;
+use crate::support::shards::Shards;
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
@@ -49,12 +49,12 @@ struct Grown {
 /// See the module's text.
 pub(crate) struct Wide {
     known: Mutex<Lru<Gfid, (Instant, Option<bool>)>>,
-    grown: ByBucket<BTreeMap<Bucket, Grown>>,
+    grown: Shards<BTreeMap<Bucket, Grown>>,
 }
 
 impl Default for Wide {
     fn default() -> Self {
-        Self { known: Mutex::new(Lru::new(KNOWN_MAX)), grown: ByBucket::new(BTreeMap::new) }
+        Self { known: Mutex::new(Lru::new(KNOWN_MAX)), grown: Shards::new(BTreeMap::new) }
     }
 }
 

@@ -3,7 +3,7 @@
 use super::Router;
 use crate::distribute::unexpected;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, FopResult, Gfid, Reply, TimeSpec, if_any};
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, FopResult, Gfid, Reply, if_any};
 use brickraft_vocabulary::intent::{DIRECTORY, UNCACHED, intent_name};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
@@ -18,7 +18,7 @@ pub(crate) type Fenced = (Fop, u64);
 pub(crate) type Partial = (Vec<Reply>, Option<Errno>);
 
 /// As in [`Reply::Objects`].
-type Objects = Vec<(Gfid, FileKind, bool)>;
+pub(crate) type Objects = Vec<(Gfid, FileKind, bool)>;
 
 /// Whether the servers may have carried out a request that failed like this, or still may.
 pub(crate) const fn is_unanswered(e: Errno) -> bool {
@@ -114,7 +114,7 @@ impl<V: Translator> Router<V> {
     /// The same for queries of which many may find nothing. An ordinary step that fails ends its request, but a late one does not.
     pub(crate) fn query_each(&self, caller: &Caller, queries: impl Iterator<Item = (Gfid, Fop)>) -> Vec<FopResult> {
         let all = queries.map(|(of, query)| (of, (query, UNCACHED))).collect();
-        self.send_each_as(caller, all, |(fop, _)| Step::Late { fop: fop.clone(), bytes: 0, time: TimeSpec::default() })
+        self.send_each_as(caller, all, |(fop, _)| Step::independent(fop.clone()))
     }
 
     fn send_each_as(&self, caller: &Caller, all: Vec<(Gfid, Fenced)>, step: impl Fn(&Fenced) -> Step) -> Vec<FopResult> {
@@ -122,15 +122,17 @@ impl<V: Translator> Router<V> {
         let mut by_group: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
         all.iter().enumerate().for_each(|(index, (of, _))| by_group.entry(self.home(*of)).or_default().push(index));
         for (group, indexes) in by_group {
-            let mut rest = &indexes[..];
+            let (mut rest, mut batch) = (&indexes[..], STEPS_MAX);
             while !rest.is_empty() {
-                let steps: Vec<Step> = rest.iter().take(STEPS_MAX).map(|index| step(&all[*index].1)).collect();
+                let steps: Vec<Step> = rest.iter().take(batch).map(|index| step(&all[*index].1)).collect();
                 let mut outcomes = self.group(group).map_or_else(|e| vec![Err(e)], |group| group.compound_as(caller, &steps, &[]));
                 if let Some(&Err(e)) = outcomes.last().filter(|last| last.as_ref().is_err_and(|e| is_unanswered(*e))) {
                     outcomes.resize(rest.len(), Err(e));
                 }
                 let answered;
                 (answered, rest) = rest.split_at(outcomes.len().clamp(1, rest.len()));
+                // The steps after one that has failed are sent again, so they must stay in proportion to those that were answered.
+                batch = STEPS_MAX.min(2 * answered.len());
                 for (&index, outcome) in answered.iter().zip(outcomes) {
                     results[index] = match outcome {
                         Err(Errno::EREMCHG) => self.send(caller, all[index].0, all[index].1.clone()),

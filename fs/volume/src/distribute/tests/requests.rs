@@ -148,3 +148,25 @@ fn a_burst_of_directories_stays_in_an_older_subtree_only_while_that_is_small() {
         assert_eq!(count(&stayed) > 10, stays, "{files} files");
     }
 }
+
+#[test]
+fn a_mount_stops_filling_an_older_subtree_that_another_fills_too() {
+    for (others, stays) in [(0, true), (1, false)] {
+        let servers = Servers::new(2);
+        let (other, mount) = (servers.mount(), servers.mount());
+        act(&other.volume, &Op::Mkdir("/old".into())).expect("made");
+        other.volume.transactions.settle_all(Duration::ZERO);
+        let old = walk(&mount.volume, "/old").expect("there").gfid;
+        let mut names = 0..4000;
+        let mut has_stayed = || {
+            let path = format!("/old/{}", names.next().expect("the mount recognizes the burst"));
+            act(&mount.volume, &Op::Mkdir(path.clone())).expect("made");
+            walk(&mount.volume, &path).expect("there").gfid.bucket() == old.bucket()
+        };
+        // One name's own hash may be that bucket.
+        while !(has_stayed() && has_stayed()) {}
+        (0..others * 100).for_each(|file| act(&other.volume, &Op::Create(format!("/old/f{file}"))).expect("made"));
+        let stayed = (0..300).filter(|_| has_stayed()).count();
+        assert!(if stays { stayed == 300 } else { (50..70).contains(&stayed) }, "{stayed} stayed beside {others} other mounts");
+    }
+}

@@ -4,19 +4,21 @@
 use super::RENEW_INTERVAL;
 use crate::group::Again;
 use crate::group::Client;
-use crate::shared::view::{CONFIRMED_FOR, Route};
+use crate::shared::view::Route;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Fop};
 use brickraft_vocabulary::group::BrickId;
-use brickraft_vocabulary::leases::DELIVERY;
+use brickraft_vocabulary::leases::{DELIVERY, MARGIN};
 use brickraft_vocabulary::session::{Grant, Renew, Report, SessionReply, SessionRequest, SessionTimeout, Tagged, WriteScope};
-use brickraft_vocabulary::wire::{HAS_PROJECTS, LEASE};
+use brickraft_vocabulary::wire::{HAS_PROJECTS, LEASE, NOTICE};
 use std::time::{Duration, Instant};
 
 /// A request about the session is then repeated on another connection, because TCP retransmits ever more slowly during a cut.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
+/// A heartbeat confirms its primary until the next one is overdue, with the default timeout. A failover takes about as long.
+const CONFIRMED_FOR: Duration = NOTICE.saturating_add(MARGIN);
 
 /// See the module's text.
 #[derive(Debug, Default)]

@@ -176,7 +176,7 @@ impl Client {
         }
         if let Some(SessionNotice::Renew) = SessionNotice::decode(head) {
             // The volume may just have been upgraded.
-            if self.view.has_sessions() { self.renew_soon() } else { self.view.refresh_slowly(self.view.route().version) }
+            if self.view.has_sessions() { self.renew_soon() } else { self.view.reload() }
         }
         match postcard::from_bytes(head) {
             Ok(Notice::Group(config)) => {

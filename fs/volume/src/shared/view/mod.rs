@@ -24,9 +24,8 @@ use brickraft_vocabulary::fop::{Errno, Gfid, StatFs};
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
 use brickraft_vocabulary::invalidation::UpperCache;
 use brickraft_vocabulary::journal::Journal;
-use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::level::FormatLevel;
-use brickraft_vocabulary::wire::{HAS_PROJECTS, NOTICE, NoAtime, SILENCE_MAX};
+use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime, SILENCE_MAX};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -103,7 +102,7 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     view: VolumeView,
-    /// Its digest when it was received, and when a heartbeat has last shown that a server has the same.
+    /// Its digest when it was received, and when a heartbeat or a [`watch`] has last shown that a server has the same.
     digest: u64,
     confirmed: Option<Instant>,
     /// Parsed from its options, since each read and write asks for it.
@@ -112,8 +111,6 @@ struct State {
     routes: Vec<Route>,
     /// The server that was the first to answer the last poll.
     responsive: String,
-    /// All that answered it.
-    answered: Vec<String>,
     service: Service,
     no_atime: NoAtime,
     /// When a server has last shown the bucket table, and when it showed a new one after too long a time to claim moved locks.
@@ -135,8 +132,8 @@ enum Service {
 
 /// How long one server may take to answer while a caller waits.
 const ASK_TIMEOUT: Duration = Duration::from_millis(700);
-/// A heartbeat stands in for a poll until the next one is overdue, with the default timeout. A failover takes about as long.
-pub(crate) const CONFIRMED_FOR: Duration = NOTICE.saturating_add(MARGIN);
+/// A confirmation of the view stands in for the periodic poll for so long, which covers a failover.
+const CONFIRMED_FOR: Duration = FAILOVER;
 /// How long the first of a batch waits for the rest: a server's answer with nothing new, or an intent that needs a sync.
 pub(crate) const STRAGGLERS: Duration = Duration::from_millis(100);
 
@@ -186,7 +183,6 @@ impl View {
                 view,
                 routes,
                 responsive: server.into(),
-                answered: Vec::new(),
                 service: Service::Open,
                 no_atime: NoAtime::default(),
                 table_seen: driver::now(),
@@ -386,26 +382,9 @@ impl View {
         !matches!(self.shared.state.read().expect("no panic holds it").service, Service::Stopped | Service::Deleted)
     }
 
-    /// Asks the servers, unless somebody else has asked or learnt something since `version`. It backs off while the group is down.
-    pub(crate) fn refresh(&self, version: u64) {
-        // Calls on a stopped volume fail without waiting, so they must see its start at once.
-        let is_due = || !self.is_watched(version) && self.backoff.lock().expect("no panic holds it").is_due(driver::now(), version);
-        if !self.is_in_service() || is_due() {
-            let is_known = || self.route().version != version;
-            self.ask_unless(|| is_known() || (self.ask_one() && is_known()));
-            self.start_watch(version);
-        }
-    }
-
-    /// Asks one server other than the primary's, briefly and on this thread. Most mounts notice a failover when it is over, so this
-    /// spares the servers thousands of polls. False if it has not answered.
-    fn ask_one(&self) -> bool {
-        let server = {
-            let state = self.shared.state.read().expect("no panic holds it");
-            sample(&state.view.servers, &state.responsive).into_iter().find(|server| *server != state.routes[self.group].address)
-        };
-        let view = server.and_then(|server| self.network().view(&server, &self.shared.name, STRAGGLERS).ok());
-        view.map(|view| self.shared.take(view)).is_some()
+    /// Asks the servers for the volume's records, which have changed.
+    pub(crate) fn reload(&self) {
+        self.ask_unless(|| false);
     }
 
     /// The figures of all groups from one server, if the volume has too many to ask each.
@@ -495,7 +474,6 @@ impl Shared {
         }
         let mut state = self.state.write().expect("no panic holds it");
         state.responsive = answered.first().unwrap_or(&state.responsive).clone();
-        state.answered = answered;
     }
 
     /// Tells the log what a server says, once.
