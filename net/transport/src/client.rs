@@ -19,8 +19,6 @@ use std::time::{Duration, Instant};
 
 /// How often a waiting call asks whether it shall go on waiting.
 const WAIT_SLICE: Duration = Duration::from_millis(200);
-/// The same after a call that took two of those. An overloaded server may have thousands of clients that wait in one process.
-const SLOW_WAIT_SLICE: Duration = Duration::from_secs(1);
 /// A socket's timeout can end early by one tick of the kernel's clock.
 const TICK_MAX: Duration = Duration::from_millis(10);
 /// Small answers are read with one system call of this size.
@@ -195,25 +193,15 @@ impl Connection {
         Ok(Self { stream: BufReader::with_capacity(READ_BYTES, socket), sent: 0, answered: 0, heard: 0, wait_slice: WAIT_SLICE })
     }
 
-    /// Sends a request and waits for its answer. `go_on` is asked five times a second, or once if the last call was slow; when it says
-    /// no, the call ends with `TimedOut`. After any error the connection is of no more use.
+    /// Sends a request and waits for its answer. `go_on` is asked five times a second; when it says no,
+    /// the call ends with `TimedOut`. After any error the connection is of no more use.
     ///
     /// # Errors
     /// The connection's own, `TimedOut`, `InvalidData` for nonsense.
     pub fn call(&mut self, head: &[u8], payload: &[u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
-        let (mut wait, began) = (patiently(go_on), Instant::now());
+        let mut wait = patiently(go_on);
         self.write_request(head, payload, &mut wait)?;
-        let answer = self.read_answer(&mut wait)?;
-        self.set_wait_slice(if began.elapsed() < 2 * WAIT_SLICE { WAIT_SLICE } else { SLOW_WAIT_SLICE })?;
-        Ok(answer)
-    }
-
-    fn set_wait_slice(&mut self, slice: Duration) -> io::Result<()> {
-        match self.stream.get_ref() {
-            _ if std::mem::replace(&mut self.wait_slice, slice) == slice => Ok(()),
-            Socket::Tcp(stream) | Socket::Tls(_, stream) => stream.set_read_timeout(Some(slice)),
-            Socket::Unix(stream) => stream.set_read_timeout(Some(slice)),
-        }
+        self.read_answer(&mut wait)
     }
 
     /// The first half of [`Self::call`]. More requests may be sent before this one's answer is received.
@@ -229,7 +217,6 @@ impl Connection {
     /// # Errors
     /// As there.
     pub fn receive_answer(&mut self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
-        self.set_wait_slice(WAIT_SLICE)?;
         self.read_answer(&mut patiently(go_on))
     }
 
@@ -306,7 +293,13 @@ impl Connection {
     /// The connection's own, `TimedOut` after `patience`, `InvalidData` for nonsense.
     pub fn listen(&mut self, patience: Duration) -> io::Result<Bytes> {
         // Nothing else can end this wait, so a quiet connection need not wake its thread five times a second.
-        self.set_wait_slice(patience + TICK_MAX)?;
+        if std::mem::replace(&mut self.wait_slice, patience) != patience {
+            let slice = Some(patience + TICK_MAX);
+            match self.stream.get_ref() {
+                Socket::Tcp(stream) | Socket::Tls(_, stream) => stream.set_read_timeout(slice)?,
+                Socket::Unix(stream) => stream.set_read_timeout(slice)?,
+            }
+        }
         let mut wait = patiently(|waited| waited < patience);
         let (header, head) = self.read_head(&mut wait)?;
         self.receive(header.payload_len, &mut wait)?;
