@@ -10,7 +10,7 @@ use brickraft_driver::random;
 use brickraft_vocabulary::fop::Bucket;
 use brickraft_vocabulary::leases::{LeaseTable, Liveness, MARGIN};
 use brickraft_vocabulary::session::{Grant, Renew, SessionReply, SessionTimeout, WriteScope};
-use brickraft_vocabulary::wire::ALONE;
+use brickraft_vocabulary::wire::{ALONE, NOTICE};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -57,6 +57,8 @@ struct Member {
     lease: Duration,
     /// Those of its grant, and whether that has the whole scope. `None`: it has to renew.
     terms: Option<(Terms, bool)>,
+    /// When it was last asked to.
+    reminded: Option<Instant>,
     is_active: bool,
     /// When it was last heard, plus the time since in which the brick could not take renewals.
     silent_since: Instant,
@@ -76,6 +78,7 @@ impl Member {
             heard: now,
             lease,
             terms: None,
+            reminded: None,
             is_active: false,
             silent_since: now,
             earlier_absence,
@@ -340,7 +343,10 @@ impl Roster {
             let (terms, has_lapsed) = (terms_of(session), now >= member.heard + member.lease);
             let terms = Terms { is_only_mount: terms.is_only_mount && is_single, ..terms };
             let is_outdated = member.terms != Some((terms, member.serial <= self.queue.committed));
-            if has_lapsed || is_outdated || table.is_stalled(now, session, terms.timeout.duration()) {
+            // A mount that is slow to renew is busy, or else this brick is. More notices would slow both down.
+            let is_due = member.terms.is_some() || member.reminded.is_none_or(|reminded| now >= reminded + NOTICE);
+            if is_due && (has_lapsed || is_outdated || table.is_stalled(now, session, terms.timeout.duration())) {
+                member.reminded = Some(now);
                 review.must_renew.push(session);
             }
             if has_lapsed && std::mem::take(&mut member.is_active) {

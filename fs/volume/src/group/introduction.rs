@@ -15,30 +15,30 @@ use std::time::Instant;
 
 /// Lets one thread at a time introduce the mount.
 #[derive(Debug)]
-pub(super) struct Turns {
-    /// `None` during a turn.
+pub(super) struct IntroductionLock {
+    /// `None` while it is held.
     progress: Mutex<Option<Progress>>,
     ended: Condvar,
 }
 
-impl Default for Turns {
+impl Default for IntroductionLock {
     fn default() -> Self {
         Self { progress: Mutex::new(Some(Progress::default())), ended: Condvar::default() }
     }
 }
 
-struct Turn<'a>(&'a Turns, Progress);
+struct Guard<'a>(&'a IntroductionLock, Progress);
 
-impl Turns {
+impl IntroductionLock {
     /// The wait is short, since the caller may be killed meanwhile.
-    fn take(&self) -> Result<Turn<'_>, Again> {
+    fn take(&self) -> Result<Guard<'_>, Again> {
         let progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.ended.wait_timeout_while(progress, ASK_AGAIN, |progress| progress.is_none());
-        waited.unwrap_or_else(PoisonError::into_inner).0.take().map(|progress| Turn(self, progress)).ok_or(Again::Introducing)
+        waited.unwrap_or_else(PoisonError::into_inner).0.take().map(|progress| Guard(self, progress)).ok_or(Again::Introducing)
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Guard<'_> {
     fn drop(&mut self) {
         *self.0.progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(std::mem::take(&mut self.1));
         self.0.ended.notify_all();
@@ -52,7 +52,7 @@ impl Client {
         if let Some(features) = self.session.features(route.life()) {
             return Ok(features);
         }
-        let Turn(_, progress) = &mut self.introduction.take()?;
+        let Guard(_, progress) = &mut self.introduction.take()?;
         // An introduction to a former primary would undo that to the present one.
         if self.view.life() != route.life() {
             return Err(Again::Rerouted);

@@ -73,7 +73,7 @@ pub(crate) struct GroupClient(pub(crate) Arc<Client>);
 pub(crate) struct Client {
     options: ClientOptions,
     pub(crate) session: Session,
-    introduction: introduction::Turns,
+    introduction: introduction::IntroductionLock,
     pub(crate) locks: Locks,
     direct: direct::Direct,
     closed: AtomicBool,
@@ -127,7 +127,7 @@ impl GroupClient {
             options,
             session: Session::new(server_sessions.key),
             server_sessions: Arc::clone(server_sessions),
-            introduction: introduction::Turns::default(),
+            introduction: introduction::IntroductionLock::default(),
             locks: Locks::default(),
             direct: direct::Direct::default(),
             closed: AtomicBool::default(),

@@ -100,3 +100,19 @@ fn a_mount_that_returns_has_its_whole_timeout_again_before_it_gets_a_grant() {
     group.wait(55);
     assert!(group.roster.has_absentees());
 }
+
+#[test]
+fn a_member_is_asked_to_renew_as_soon_as_its_terms_change_and_then_once_a_second() {
+    let mut group = Group::load(None, Instant::now());
+    let renewal = Renew { previous: 0, scope: WriteScope::default(), report: None };
+    assert!(group.roster.enrol(group.now, &mut group.table, SESSION, &renewal, TERMS).is_ok());
+    group.commit();
+    for _ in 0..2 {
+        assert!(matches!(group.grant(), SessionReply::Granted(_)));
+        let asks = |_: &u32| {
+            group.now += TICK;
+            group.roster.review(group.now, &mut group.table, |_| Terms { has_projects: true, ..TERMS }).must_renew == [SESSION]
+        };
+        assert_eq!(Vec::from_iter((0..12).filter(asks)), [0, 5, 10]);
+    }
+}
