@@ -92,7 +92,9 @@ impl Subtrees {
     /// An operation was carried out, with so many bytes.
     pub(super) fn note(&self, fop: &Fop, bytes: usize) {
         let (gfid, weight) = match fop {
-            Fop::Create { gfid, .. } | Fop::MkDir { gfid, .. } => (gfid, OBJECT_BYTES),
+            Fop::Create { gfid, .. } | Fop::MkDir { gfid, .. } | Fop::MkNod { gfid, .. } | Fop::Symlink { gfid, .. } => {
+                (gfid, OBJECT_BYTES)
+            }
             Fop::Write { gfid, .. } | Fop::Append { gfid } => (gfid, bytes as u64),
             Fop::Fallocate { gfid, len, .. } => (gfid, *len),
             _ => return,
