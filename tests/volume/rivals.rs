@@ -66,6 +66,27 @@ fn mounts_replace_one_file_beside_a_reader_of_their_directory_without_an_error()
 }
 
 #[test]
+fn mounts_that_move_one_file_back_and_forth_either_succeed_or_find_it_gone() {
+    let lab = Lab::with_volume();
+    let mounts: Vec<_> = lab.hosts.iter().map(|host| host.mount("h1,h2,h3", "rep", "mnt")).collect();
+    fs::write(mounts[0].join("queued"), "job").expect("write");
+    // The moves that succeeded, away from the queue and back.
+    let work = |mount: &Path| {
+        let rename = |from, to| match fs::rename(mount.join(from), mount.join(to)) {
+            Err(e) if e.kind() == ErrorKind::NotFound => 0,
+            result => result.map(|()| 1).expect("rename"),
+        };
+        (0..150).fold((0, 0), |(taken, returned), _| (taken + rename("queued", "taken"), returned + rename("taken", "queued")))
+    };
+    let moves: Vec<(u32, u32)> = std::thread::scope(|scope| {
+        let rivals: Vec<_> = mounts.iter().map(|mount| scope.spawn(move || work(mount))).collect();
+        rivals.into_iter().map(|rival| rival.join().expect("a rival")).collect()
+    });
+    assert_eq!(moves.iter().map(|moves| moves.0).sum::<u32>(), moves.iter().map(|moves| moves.1).sum::<u32>(), "{moves:?}");
+    assert_eq!(fs::read_to_string(mounts[0].join("queued")).expect("read"), "job");
+}
+
+#[test]
 fn the_primary_role_does_not_return_while_its_group_waits_for_a_dead_mount() {
     let mut lab = Lab::with_cluster();
     start(&lab);

@@ -2,8 +2,8 @@
 //!
 //! The kernel looks up the source, and then the target. If another mount has made the same rename in between, both lead to one inode, and
 //! rename(2) returns 0 without a request. The source may come from the kernel's cache, unseen. So a lookup for a rename fails with `ESTALE`
-//! if it finds an object that the kernel may have under another name. The kernel then tries once more, and asks for both names. That
-//! try fails only if it does lose such a race.
+//! if it finds an object that the kernel may have under another name. The kernel then tries once more, and asks for both names. If that
+//! try loses such a race too, it is told that the target does not exist. So the kernel sends the rename, and the servers decide.
 
 use super::backend::Backend;
 use super::filesystem::Res;
@@ -45,15 +45,19 @@ fn stack_of(caller: &Caller) -> Res<KernelStack> {
     Ok(KernelStack::default())
 }
 
-fn has_name(backend: &Backend, caller: &Caller, (parent, name): Place, object: Gfid) -> Res<bool> {
+/// The error for a target at which a second try has found its source's `object`. `None`: both are names of one file.
+fn refuse_target(backend: &Backend, caller: &Caller, (parent, name): Place, object: &Attr) -> Res<Option<Errno>> {
     match backend.call_attr(caller, &Fop::Lookup { parent, name }) {
-        Err(Errno::ENOENT | Errno::ESTALE) => Ok(false),
-        found => found.map(|found| found.gfid == object),
+        // This may be an exchange, which the kernel would not send without a target.
+        Ok(source) if source.gfid != object.gfid => Ok(Some(Errno::ESTALE)),
+        Ok(_) if object.kind != FileKind::Dir && object.nlink > 1 => Ok(None),
+        Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => Ok(Some(Errno::ENOENT)),
+        Err(e) => Err(e),
     }
 }
 
 impl RacingRenames {
-    /// Returns the result of a lookup of this name, or `ESTALE`. The kernel has not been told it yet.
+    /// Returns the result of a lookup of this name, or an error in its place. The kernel has not been told it yet.
     pub(super) fn check(&self, backend: &Backend, nodes: &Nodes, caller: &Caller, name: (Gfid, &[u8]), found: Res<Attr>) -> Res<Attr> {
         let thread = caller.thread().into();
         let second_try = self.0.of(thread).get(&thread).filter(|try_| try_.refused.elapsed() < LASTS).cloned();
@@ -67,19 +71,21 @@ impl RacingRenames {
         }
         // The kernel may end a try without a request, as with EEXIST. Only the target's own lookup can follow its revalidation.
         let goes_on = |try_: &SecondTry| try_.target.as_ref().is_none_or(|target| *target == place && !stack.revalidates());
-        let (next, is_refused) = match second_try.filter(goes_on) {
+        let (next, refusal) = match second_try.filter(goes_on) {
             None => {
                 let is_repeated = is_suspect && !stack.revalidates();
-                (is_repeated.then(|| SecondTry { refused: Instant::now(), source: None, target: None }), is_suspect)
+                (
+                    is_repeated.then(|| SecondTry { refused: Instant::now(), source: None, target: None }),
+                    is_suspect.then_some(Errno::ESTALE),
+                )
             }
             Some(try_) => match (try_.source.clone().filter(|(source, _)| *source != place), &found) {
-                (None, Ok(attr)) => (Some(SecondTry { source: Some((place, attr.gfid)), ..try_ }), false),
-                (None, Err(_)) => (stack.revalidates().then_some(try_), false),
+                (None, Ok(attr)) => (Some(SecondTry { source: Some((place, attr.gfid)), ..try_ }), None),
+                (None, Err(_)) => (stack.revalidates().then_some(try_), None),
                 (Some((source, object)), _) => {
                     let same = found.as_ref().ok().filter(|attr| attr.gfid == object);
-                    let has_links = same.is_some_and(|attr| attr.kind != FileKind::Dir && attr.nlink > 1);
-                    let has_moved = same.is_some() && !(has_links && has_name(backend, caller, source, object)?);
-                    (stack.revalidates().then_some(SecondTry { target: Some(place), ..try_ }), has_moved)
+                    let refusal = same.map_or(Ok(None), |object| refuse_target(backend, caller, source, object))?;
+                    (stack.revalidates().then_some(SecondTry { target: Some(place), ..try_ }), refusal)
                 }
             },
         };
@@ -88,7 +94,7 @@ impl RacingRenames {
         if tries.len() < THREADS_MAX {
             tries.extend(next.map(|next| (thread, next)));
         }
-        if is_refused { Err(Errno::ESTALE) } else { found }
+        refusal.map_or(found, Err)
     }
 
     /// The kernel has sent the thread's rename.
