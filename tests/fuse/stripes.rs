@@ -164,7 +164,7 @@ fn a_mount_that_has_lost_its_lock_changes_no_chunk() {
     let [ours, theirs] = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
     // In a process of its own: the children of other tests would inherit a descriptor of the stopped mount, and hang when they close it.
     let script = r"
-import fcntl, os, signal, sys
+import fcntl, glob, os, signal, sys, time
 ours, theirs = (os.open(dir + '/image', os.O_RDWR | os.O_CREAT) for dir in sys.argv[1:3])
 fcntl.flock(ours, fcntl.LOCK_EX)
 os.pwrite(ours, bytes([1]) * (3 << 20), 8 << 20)
@@ -184,6 +184,11 @@ try:
     os.fsync(ours)
     assert inherited.count(2) == 3 * 4096, 'fsync does not report the writes that were put aside'
 except OSError: pass
+def saved(): return sum(open(path, 'rb').read().count(2) for path in glob.glob(sys.argv[2] + '/lost+found/conflict-*/*'))
+deadline = time.monotonic() + 30
+while inherited.count(2) + saved() < 3 * 4096:
+    assert time.monotonic() < deadline, 'a deferred write is neither in the file nor in lost+found'
+    time.sleep(0.1)
 assert os.pread(theirs, 3 << 20, 8 << 20) == inherited, 'the file has changed under its new holder'
 ";
     let errors = run(command(["python3", "-c", script]).args([&ours.dir, &theirs.dir]).arg(ours.process.pid().to_string()));

@@ -57,8 +57,8 @@ struct Member {
     lease: Duration,
     /// Those of its grant, and whether that has the whole scope. `None`: it has to renew.
     terms: Option<(Terms, bool)>,
-    /// When it was last asked to.
-    reminded: Option<Instant>,
+    /// When it was last asked to renew.
+    renewal_requested: Option<Instant>,
     is_active: bool,
     /// When it was last heard, plus the time since in which the brick could not take renewals.
     silent_since: Instant,
@@ -78,7 +78,7 @@ impl Member {
             heard: now,
             lease,
             terms: None,
-            reminded: None,
+            renewal_requested: None,
             is_active: false,
             silent_since: now,
             earlier_absence,
@@ -344,9 +344,9 @@ impl Roster {
             let terms = Terms { is_only_mount: terms.is_only_mount && is_single, ..terms };
             let is_outdated = member.terms != Some((terms, member.serial <= self.queue.committed));
             // A mount that is slow to renew is busy, or else this brick is. More notices would slow both down.
-            let is_due = member.terms.is_some() || member.reminded.is_none_or(|reminded| now >= reminded + NOTICE);
+            let is_due = member.terms.is_some() || member.renewal_requested.is_none_or(|at| now >= at + NOTICE);
             if is_due && (has_lapsed || is_outdated || table.is_stalled(now, session, terms.timeout.duration())) {
-                member.reminded = Some(now);
+                member.renewal_requested = Some(now);
                 review.must_renew.push(session);
             }
             if has_lapsed && std::mem::take(&mut member.is_active) {

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 /// A request about the session is then repeated on another connection, because TCP retransmits ever more slowly during a cut.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 /// A heartbeat confirms its primary until the next one is overdue, with the default timeout. A failover takes about as long.
-const CONFIRMED_FOR: Duration = NOTICE.saturating_add(MARGIN);
+const PRIMARY_CONFIRMED_FOR: Duration = NOTICE.saturating_add(MARGIN);
 
 /// See the module's text.
 #[derive(Debug, Default)]
@@ -75,7 +75,7 @@ impl GroupGrant {
     /// Whether the primary's server has just confirmed that it still is the primary. A call that is slow then needs no other server.
     pub(crate) fn is_confirmed_by(&self, route: &Route) -> bool {
         let state = self.state();
-        state.extended_at == Some(route.life()) && state.confirmed.is_some_and(|sent| driver::since(sent) < CONFIRMED_FOR)
+        state.extended_at == Some(route.life()) && state.confirmed.is_some_and(|sent| driver::since(sent) < PRIMARY_CONFIRMED_FOR)
     }
 
     pub(super) fn timeout(&self) -> SessionTimeout {

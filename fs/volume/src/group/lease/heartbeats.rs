@@ -61,15 +61,14 @@ impl Heartbeats {
     }
 }
 
-/// A late reply still extends the leases, and a new grant and connection would add to the load that has delayed it. So this waits for
-/// twice the delay that a lease allows for.
+/// Waits for the reply until the leases would have run out.
 fn send(any: &Client, address: &str, connection: &mut Option<Box<dyn Connection>>, heartbeat: &Heartbeat) -> Option<HeartbeatReply> {
     if connection.is_none() {
         *connection = any.view.network().heartbeats(address, &HeartbeatHello(any.session.key), any.options.connect_timeout).ok();
     }
     let (timeout, sent) = (any.grant.timeout(), driver::now());
     let (head, _) =
-        connection.as_mut()?.call(&heartbeat.encode(), &[], &mut |waited| waited / 2 + timeout.heartbeat() < timeout.lease()).ok()?;
+        connection.as_mut()?.call(&heartbeat.encode(), &[], &mut |waited| waited + timeout.heartbeat() < timeout.lease()).ok()?;
     any.view.stats().round_trip(driver::since(sent));
     HeartbeatReply::decode(&head)
 }

@@ -133,7 +133,7 @@ enum Service {
 /// How long one server may take to answer while a caller waits.
 const ASK_TIMEOUT: Duration = Duration::from_millis(700);
 /// A confirmation of the view stands in for the periodic poll for so long, which covers a failover.
-const CONFIRMED_FOR: Duration = FAILOVER;
+const VIEW_CONFIRMED_FOR: Duration = FAILOVER;
 /// How long the first of a batch waits for the rest: a server's answer with nothing new, or an intent that needs a sync.
 pub(crate) const STRAGGLERS: Duration = Duration::from_millis(100);
 
@@ -389,10 +389,8 @@ impl View {
 
     /// The figures of all groups from one server, if the volume has too many to ask each.
     pub(crate) fn usage(&self) -> Option<Vec<StatFs>> {
-        let servers = {
-            let state = self.shared.state.read().expect("no panic holds it");
-            state.view.volume.group_numbers().nth(SMALL_VOLUME_GROUPS_MAX).map(|_| sample(&state.view.servers, &state.responsive))?
-        };
+        self.shared.state.read().expect("no panic holds it").view.volume.group_numbers().nth(SMALL_VOLUME_GROUPS_MAX)?;
+        let servers = self.shared.sample_servers();
         servers.iter().filter(|_| self.is_in_service()).find_map(|server| self.network().usage(server, &self.shared.name, SILENCE_MAX))
     }
 
@@ -425,7 +423,7 @@ impl View {
     /// Nobody is asked while heartbeats [confirm](Self::confirm) the view.
     pub(crate) fn look_around(&self) {
         let confirmed = self.shared.state.read().expect("no panic holds it").confirmed;
-        if confirmed.is_none_or(|sent| driver::since(sent) >= CONFIRMED_FOR) {
+        if confirmed.is_none_or(|sent| driver::since(sent) >= VIEW_CONFIRMED_FOR) {
             self.shared.look_around();
         }
     }
@@ -442,13 +440,16 @@ impl Shared {
         self.state.read().expect("no panic holds it").view.clone()
     }
 
+    /// A few of the pool's servers to ask.
+    fn sample_servers(&self) -> Vec<String> {
+        let state = self.state.read().expect("no panic holds it");
+        sample(&state.view.servers, &state.responsive)
+    }
+
     /// Asks a few servers until one knows something new.
     fn ask(&self) {
         let (mut answered, mut unknown, mut refusal) = (Vec::new(), 0, String::new());
-        let servers = {
-            let state = self.state.read().expect("no panic holds it");
-            sample(&state.view.servers, &state.responsive)
-        };
+        let servers = self.sample_servers();
         let (asked, answers) = (servers.len(), self.ask_all(servers));
         let mut until = driver::now() + ASK_TIMEOUT;
         while let Ok((server, answer)) = answers.recv_timeout(until.saturating_duration_since(driver::now())) {

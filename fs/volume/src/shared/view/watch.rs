@@ -6,7 +6,6 @@
 
 use super::{ASK_TIMEOUT, Route, View};
 use crate::shared::network::WATCH;
-use crate::shared::polling::sample;
 use brickraft_driver::{self as driver, thread};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -48,7 +47,7 @@ impl View {
         self.watch.lock().expect("no panic holds it").running(version) > 0
     }
 
-    /// Sees to it that the servers tell of a route that is newer than `version`. It backs off while the group is down.
+    /// Ensures that the servers tell of a route that is newer than `version`. It backs off while the group is down.
     pub(crate) fn refresh(&self, version: u64) {
         let poll = || self.ask_unless(|| self.route().version != version);
         // Calls on a stopped volume fail without waiting, so they must see its start at once.
@@ -73,10 +72,7 @@ impl View {
         if watch.version != route.version {
             *watch = Watch { version: route.version, ..Watch::default() };
         }
-        let servers = {
-            let state = self.shared.state.read().expect("no panic holds it");
-            sample(&state.view.servers, &state.responsive)
-        };
+        let servers = self.shared.sample_servers();
         let Some(server) = watch.choose(servers.into_iter().filter(|server| *server != route.address)).map(Arc::new) else { return };
         watch.requests.retain(|request| request.strong_count() > 0);
         watch.requests.push(Arc::downgrade(&server));
