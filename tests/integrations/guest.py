@@ -6,6 +6,7 @@ KERNEL is a Debian metapackage such as linux-image-amd64, or the .deb file of a 
 network. It sees this machine's files read-only, and starts the command in /var/tmp, which is an empty ext4 disk.
 """
 
+import fcntl
 import lzma
 import os
 import re
@@ -48,8 +49,12 @@ def output(*words: object, **options: object) -> str:
 def unpack(package: str) -> Path:
     """The directory with the files of a package, which is downloaded unless it is a file."""
     root = CACHE / Path(package).name
-    if not root.exists():
-        CACHE.mkdir(parents=True, exist_ok=True)
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with open(CACHE / "lock", "w") as lock:
+        # Several tests may need the same package, and apt-get fails beside another one.
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if root.exists():
+            return root
         with tempfile.TemporaryDirectory(dir=CACHE) as work:
             if not package.endswith(".deb"):
                 output("apt-get", "update")

@@ -119,6 +119,13 @@ mod tests {
     }
 
     #[test]
+    fn a_group_that_is_newer_than_the_view_has_no_primary() {
+        let pool = Pool(Arc::new(Mutex::new(vec!["a".to_owned()])));
+        let view = View::open(Arc::new(pool), &["a".to_owned()], "v").unwrap().of_group(2);
+        assert!(view.route().address.is_empty() && view.has_gone());
+    }
+
+    #[test]
     fn no_server_is_asked_while_heartbeats_confirm_the_view() {
         let pool = Pool(Arc::new(Mutex::new(vec!["a".to_owned()])));
         let view = View::open(Arc::new(pool.clone()), &["a".to_owned()], "v").unwrap();

@@ -36,7 +36,14 @@ fn with_mover<L: Ledger>(
     let view = View::open(network.into(), servers, volume).map_err(|e| Trouble::Record(e.to_string()))?;
     let key = SessionKey::new(driver::random());
     let sessions = ServerSessions::new(key);
-    let open = |group| GroupClient::new(Arc::new(view.of_group(group)), ClientOptions::default(), &sessions);
+    let open = |group| {
+        let view = view.of_group(group);
+        // The ledger's record can be newer than the view.
+        if view.has_gone() {
+            view.reload();
+        }
+        GroupClient::new(Arc::new(view), ClientOptions::default(), &sessions)
+    };
     let mut mover = Mover::new(ledger, key.session(), &open);
     let done = work(&mut mover);
     mover.close();
