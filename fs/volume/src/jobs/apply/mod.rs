@@ -52,6 +52,7 @@ use scope::Scope;
 use source::{Derivation, Reader};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use sweep::Links;
 use target::Target;
 use walk::Run;
 
@@ -236,7 +237,7 @@ impl Applier {
     /// # Errors
     /// See [`ApplyError`].
     pub fn undo(&mut self, to: Cut, projects: &[ProjectId], observer: &mut dyn Observer) -> Res<Cursor> {
-        self.apply_to_live(self.client(), Plan::restore(Cut::LIVE, to), projects, observer)
+        self.swept(self.client(), Plan::restore(Cut::LIVE, to), Links::All, projects, observer)?.finish()
     }
 
     /// Makes the volume equal to the snapshot `to` of another one, whatever it contains. It reads all data on both sides, and starts again
@@ -246,12 +247,23 @@ impl Applier {
     /// See [`ApplyError`].
     pub fn repair(&mut self, data: Arc<dyn Source>, hashes: Arc<dyn Source>, to: Cut, observer: &mut dyn Observer) -> Res<Cursor> {
         let source = Arc::new(Comparison { own: self.client(), data, hashes, cut: to });
-        self.apply_to_live(source, Plan { compares: true, ..Plan::restore(Cut::LIVE, to) }, &[], observer)
+        let plan = Plan { compares: true, ..Plan::restore(Cut::LIVE, to) };
+        // It can be interrupted and undone at any step. So what is still in use goes with its name or file, and unused chunks go last.
+        let cursor = self.swept(source.clone(), plan, Links::Unreferenced, &[], observer)?.finish()?;
+        self.swept(source, plan, Links::All, &[], observer)?.target.sync().map(|()| cursor)
     }
 
-    fn apply_to_live(&mut self, source: Arc<dyn Source>, plan: Plan, projects: &[ProjectId], observer: &mut dyn Observer) -> Res<Cursor> {
+    /// Starts a run from the live tree, with a sweep.
+    fn swept<'a>(
+        &'a mut self,
+        source: Arc<dyn Source>,
+        plan: Plan,
+        links: Links,
+        projects: &[ProjectId],
+        observer: &'a mut dyn Observer,
+    ) -> Res<Run<'a>> {
         let mut run = Run::start(&mut self.target, source, plan, Cursor::default(), observer)?;
-        sweep::sweep(&mut run, |own, objects| {
+        sweep::sweep(&mut run, links, |own, objects| {
             let is_covered = |project| projects.is_empty() || projects.contains(&project);
             Ok(own
                 .describe(Some(Cut::LIVE), objects)?
@@ -259,7 +271,7 @@ impl Applier {
                 .map(|live| live.as_ref().is_some_and(|o| is_covered(o.label.project)))
                 .collect())
         })?;
-        run.finish()
+        Ok(run)
     }
 
     /// Whether the complete copy of [`Plan::clone_directory`] has got its name. Users may have renamed or removed it since.
@@ -289,7 +301,7 @@ impl Applier {
     pub fn discard(&mut self, source: Arc<dyn Source>, plan: Plan, observer: &mut dyn Observer) -> Res {
         assert!(plan.derivation.is_some(), "only derived gfids are known to belong to the copy");
         let (mut run, original) = (Run::removal(&mut self.target, observer)?, Reader::new(source, plan.derivation));
-        sweep::sweep(&mut run, |_, objects| original.exist(plan.to, objects))?;
+        sweep::sweep(&mut run, Links::All, |_, objects| original.exist(plan.to, objects))?;
         self.target.sync()
     }
 }

@@ -1,5 +1,6 @@
 //! Clears `FAR` of what an interrupted applier has left. No name leads there, so no diff finds it.
 
+use super::cursor::Listing;
 use super::detach::{doomed_dirs, unlink};
 use super::source::Reader;
 use super::target::{leave, lookup};
@@ -9,16 +10,26 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, FileKind, Gfid};
 use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::pointer::parse_far_name;
+use brickraft_vocabulary::snapshot::Cut;
 use brickraft_vocabulary::snapshot::layout::is_hidden;
 use brickraft_vocabulary::stripe::is_chunk;
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// An entry of `FAR`, with the two gfids of its name.
 type FarEntry = (DirEntry, Gfid, Gfid);
 
+/// The links that a sweep may take away.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Links {
+    All,
+    /// Not chunks, nor links that a pointer leads to. An undo finds those only if their file or the pointer's directory has changed.
+    Unreferenced,
+}
+
 /// Removes the objects that the plan's final state lacks, and parks those whose link it does not need. It touches only objects for which
 /// `are_ours` says so.
-pub(super) fn sweep(run: &mut Run<'_>, are_ours: impl Fn(&Reader, &[Gfid]) -> Res<Vec<bool>>) -> Res {
+pub(super) fn sweep(run: &mut Run<'_>, which: Links, are_ours: impl Fn(&Reader, &[Gfid]) -> Res<Vec<bool>>) -> Res {
     each_page(run, |run, page| {
         let pointers = page.into_iter().filter(|(entry, named, by)| entry.gfid != *named && *by == run.target.tag);
         let names: Vec<_> = pointers.map(|(entry, ..)| (Gfid::FAR, entry.name)).collect();
@@ -28,14 +39,14 @@ pub(super) fn sweep(run: &mut Run<'_>, are_ours: impl Fn(&Reader, &[Gfid]) -> Re
     each_page(run, |run, page| {
         let ours = are_ours(&run.source, &Vec::from_iter(page.iter().map(|(entry, ..)| entry.gfid)))?;
         let links = page.into_iter().zip(ours).filter(|((entry, named, _), is_ours)| *is_ours && entry.gfid == *named);
-        sweep_links(run, links.map(|(link, _)| link).collect())
+        sweep_links(run, which, links.map(|(link, _)| link).collect())
     })
 }
 
-fn sweep_links(run: &mut Run<'_>, links: Vec<FarEntry>) -> Res {
+fn sweep_links(run: &mut Run<'_>, which: Links, links: Vec<FarEntry>) -> Res {
     let wanted = run.source.describe(run.plan.to, &Vec::from_iter(links.iter().map(|(entry, ..)| entry.gfid)))?;
     let has_pointer = run.target.has(links.iter().map(|(.., by)| *by))?;
-    let (mut stale, mut kept) = (Names::new(), BTreeSet::new());
+    let (mut stale, mut kept, mut listed) = (Names::new(), BTreeSet::new(), BTreeMap::new());
     for (((entry, gfid, by), wanted), has_pointer) in links.into_iter().zip(wanted).zip(has_pointer) {
         let is_used = match &wanted {
             None => false,
@@ -43,12 +54,32 @@ fn sweep_links(run: &mut Run<'_>, links: Vec<FarEntry>) -> Res {
             Some(dir) if entry.kind == FileKind::Dir => dir.parent == Some(by),
             Some(_) => has_pointer,
         };
+        let mut is_referenced = || match entry.kind {
+            _ if is_chunk(gfid) => Ok(true),
+            FileKind::Dir if has_pointer => Ok(match listed.entry(by) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(live_subdirectories(&run.source, by)?),
+            }
+            .contains(&gfid)),
+            _ => Res::Ok(has_pointer),
+        };
+        let stays = is_used || (which == Links::Unreferenced && is_referenced()?);
         kept.extend(wanted.map(|_| gfid));
-        stale.extend((!is_used).then_some(((Gfid::FAR, entry.name), (gfid, entry.kind))));
+        stale.extend((!stays).then_some(((Gfid::FAR, entry.name), (gfid, entry.kind))));
     }
     unlink(run.target, &stale, &kept)?;
     run.cursor.dirs.extend(doomed_dirs(&stale, &kept));
     Ok(())
+}
+
+fn live_subdirectories(source: &Reader, dir: Gfid) -> Res<BTreeSet<Gfid>> {
+    let (mut found, mut next) = (BTreeSet::new(), Some(Listing::new(dir, true)));
+    while let Some(listing) = next {
+        let (page, at) = source.names(Cut::LIVE, None, &[listing])?.pop().flatten().unwrap_or_default();
+        found.extend(page.into_iter().filter(|(_, (_, kind))| *kind == FileKind::Dir).map(|(_, (gfid, _))| gfid));
+        next = at.map(|_| Listing { at, ..listing });
+    }
+    Ok(found)
 }
 
 fn each_page(run: &mut Run<'_>, work: impl Fn(&mut Run<'_>, Vec<FarEntry>) -> Res) -> Res {
