@@ -167,7 +167,8 @@ fn extend(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
     ranges.push(start..next.end);
 }
 
-fn list(side: &dyn Source, cut: Cut, dirs: &[Gfid]) -> Result<Vec<Listed>, Errno> {
+/// All names of each of `dirs`.
+pub(super) fn list(side: &dyn Source, cut: Cut, dirs: &[Gfid]) -> Result<Vec<Listed>, Errno> {
     let (mut all, mut open) = (vec![None; dirs.len()], Vec::from_iter((0..dirs.len()).map(|index| (index, None))));
     while !open.is_empty() {
         let pages = side.ask(&Vec::from_iter(open.iter().map(|&(index, cursor)| Query::List { cut, dir: dirs[index], cursor })))?;

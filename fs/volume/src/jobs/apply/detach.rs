@@ -4,7 +4,7 @@ use super::Res;
 use super::cursor::Listing;
 use super::target::{Name, Target, derive, leave, lookup, rename};
 use super::walk::{Names, Run};
-use brickraft_vocabulary::fop::{FileKind, Gfid, Reply};
+use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, Reply, SetAttr};
 use brickraft_vocabulary::pointer::far_name;
 use std::collections::BTreeSet;
 
@@ -52,6 +52,18 @@ pub(super) fn unlink(target: &mut Target, links: &Names, kept: &BTreeSet<Gfid>) 
     // Renaming a second link of a parked file does nothing.
     let files = links.iter().filter(|(_, (_, kind))| *kind != FileKind::Dir);
     target.run_if_any(files.map(|(name, (gfid, _))| leave(name.clone(), *gfid))).map(drop)
+}
+
+/// Removes chunks, each given with its file. The files get a new change time first, or an undo would not look for the chunks.
+pub(super) fn remove_chunks(target: &mut Target, chunks: &[(Gfid, Gfid)]) -> Res {
+    if chunks.is_empty() {
+        return Ok(());
+    }
+    let heads = BTreeSet::from_iter(chunks.iter().map(|(_, head)| *head));
+    target.run_if_any(heads.into_iter().map(|gfid| Fop::SetAttr { gfid, set: SetAttr::default() }))?;
+    target.sync()?;
+    target.run_if_any(chunks.iter().map(|&(chunk, head)| leave((Gfid::FAR, far_name(chunk, head)), chunk)))?;
+    target.sync_far()
 }
 
 /// The directories that have to be emptied and removed.

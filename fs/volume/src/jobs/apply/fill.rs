@@ -2,8 +2,9 @@
 
 use super::attach::attach;
 use super::cursor::{Base, Fill, Gap};
+use super::detach::remove_chunks;
 use super::source::unreadable;
-use super::target::{Target, leave};
+use super::target::Target;
 use super::walk::{Names, Run};
 use super::{Res, content, space};
 use brickraft_vocabulary::acl::is_local_xattr;
@@ -36,7 +37,7 @@ fn fill_batch(run: &mut Run<'_>, batch: Vec<Fill>) -> Res {
     let item = |(fill, object): (Fill, Option<Object>)| Ok((fill, object.ok_or_else(|| unreadable(fill.gfid, Errno::ENOENT))?));
     let mut items = batch.into_iter().zip(objects).map(item).collect::<Res<Vec<Item>>>()?;
     let may_have_chunks = |(fill, new): &&Item| fill.base != Base::Empty && new.attr.kind == FileKind::File && !is_chunk(fill.gfid);
-    remove_chunks(run.target, &Vec::from_iter(items.iter().filter(may_have_chunks)))?;
+    remove_unused_chunks(run.target, &Vec::from_iter(items.iter().filter(may_have_chunks)))?;
     // A chunk can outlast its extent at the source.
     let mut present = run.target.has(items.iter().map(|(fill, _)| fill.gfid).filter(|gfid| is_chunk(*gfid)))?.into_iter();
     items.retain(|(fill, _)| !is_chunk(fill.gfid) || present.next() == Some(true));
@@ -85,25 +86,16 @@ fn begin(run: &mut Run<'_>, items: &[&Item]) -> Res {
     attach(run, added, &BTreeSet::new())
 }
 
-/// Removes the chunks that only the target's layouts have. An undo must find their heads changed, and a repetition their layouts unchanged.
-fn remove_chunks(target: &mut Target, files: &[&Item]) -> Res {
+/// Removes the chunks that only the target's layouts have. The layouts stay, so that a repetition finds the same chunks.
+fn remove_unused_chunks(target: &mut Target, files: &[&Item]) -> Res {
     let layouts = files.iter().map(|(fill, _)| Fop::GetXattr { gfid: fill.gfid, name: XATTR_LAYOUT.into() });
-    let (mut heads, mut removals) = (BTreeSet::new(), Vec::new());
+    let mut unused = Vec::new();
     for ((fill, new), value) in files.iter().zip(target.run_except(&[Errno::ENODATA], layouts)?) {
         let Some(Reply::Data(value)) = value else { continue };
         let (needed, (old, _)) = (chunks(new)?, Layout::decode(&value, u64::MAX).unwrap_or_default());
-        for chunk in old.extents.iter().flat_map(Extent::chunks).filter(|chunk| !needed.contains(chunk)) {
-            heads.insert(fill.gfid);
-            removals.push(leave((Gfid::FAR, far_name(chunk, fill.gfid)), chunk));
-        }
+        unused.extend(old.extents.iter().flat_map(Extent::chunks).filter(|chunk| !needed.contains(chunk)).map(|chunk| (chunk, fill.gfid)));
     }
-    if removals.is_empty() {
-        return Ok(());
-    }
-    target.run(heads.into_iter().map(|gfid| Fop::SetAttr { gfid, set: SetAttr::default() }))?;
-    target.sync()?;
-    target.run_if_any(removals)?;
-    target.sync_far()
+    remove_chunks(target, &unused)
 }
 
 /// A change of the owner removes capabilities, so the extended attributes come last. Even a new object may have inherited some.

@@ -46,13 +46,12 @@ use crate::shared::network::Network;
 use crate::shared::view::OpenError;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::project::ProjectId;
-use brickraft_vocabulary::snapshot::Cut;
+use brickraft_vocabulary::snapshot::{Cut, Object};
 use comparison::Comparison;
 use scope::Scope;
 use source::{Derivation, Reader};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use sweep::Links;
 use target::Target;
 use walk::Run;
 
@@ -237,7 +236,7 @@ impl Applier {
     /// # Errors
     /// See [`ApplyError`].
     pub fn undo(&mut self, to: Cut, projects: &[ProjectId], observer: &mut dyn Observer) -> Res<Cursor> {
-        self.swept(self.client(), Plan::restore(Cut::LIVE, to), Links::All, projects, observer)?.finish()
+        self.apply_to_live(self.client(), Plan::restore(Cut::LIVE, to), projects, observer)
     }
 
     /// Makes the volume equal to the snapshot `to` of another one, whatever it contains. It reads all data on both sides, and starts again
@@ -248,30 +247,17 @@ impl Applier {
     pub fn repair(&mut self, data: Arc<dyn Source>, hashes: Arc<dyn Source>, to: Cut, observer: &mut dyn Observer) -> Res<Cursor> {
         let source = Arc::new(Comparison { own: self.client(), data, hashes, cut: to });
         let plan = Plan { compares: true, ..Plan::restore(Cut::LIVE, to) };
-        // It can be interrupted and undone at any step. So what is still in use goes with its name or file, and unused chunks go last.
-        let cursor = self.swept(source.clone(), plan, Links::Unreferenced, &[], observer)?.finish()?;
-        self.swept(source, plan, Links::All, &[], observer)?.target.sync().map(|()| cursor)
+        self.apply_to_live(source, plan, &[], observer)
     }
 
-    /// Starts a run from the live tree, with a sweep.
-    fn swept<'a>(
-        &'a mut self,
-        source: Arc<dyn Source>,
-        plan: Plan,
-        links: Links,
-        projects: &[ProjectId],
-        observer: &'a mut dyn Observer,
-    ) -> Res<Run<'a>> {
+    /// Carries out a plan that starts from the live tree, and sweeps the objects of `projects`; none stands for all.
+    fn apply_to_live(&mut self, source: Arc<dyn Source>, plan: Plan, projects: &[ProjectId], observer: &mut dyn Observer) -> Res<Cursor> {
         let mut run = Run::start(&mut self.target, source, plan, Cursor::default(), observer)?;
-        sweep::sweep(&mut run, links, |own, objects| {
-            let is_covered = |project| projects.is_empty() || projects.contains(&project);
-            Ok(own
-                .describe(Some(Cut::LIVE), objects)?
-                .iter()
-                .map(|live| live.as_ref().is_some_and(|o| is_covered(o.label.project)))
-                .collect())
+        let is_covered = |object: Object| projects.is_empty() || projects.contains(&object.label.project);
+        sweep::sweep(&mut run, |own, objects| {
+            Ok(own.describe(Some(Cut::LIVE), objects)?.into_iter().map(|live| live.is_some_and(is_covered)).collect())
         })?;
-        Ok(run)
+        run.finish()
     }
 
     /// Whether the complete copy of [`Plan::clone_directory`] has got its name. Users may have renamed or removed it since.
@@ -301,7 +287,7 @@ impl Applier {
     pub fn discard(&mut self, source: Arc<dyn Source>, plan: Plan, observer: &mut dyn Observer) -> Res {
         assert!(plan.derivation.is_some(), "only derived gfids are known to belong to the copy");
         let (mut run, original) = (Run::removal(&mut self.target, observer)?, Reader::new(source, plan.derivation));
-        sweep::sweep(&mut run, Links::All, |_, objects| original.exist(plan.to, objects))?;
+        sweep::sweep(&mut run, |_, objects| original.exist(plan.to, objects))?;
         self.target.sync()
     }
 }

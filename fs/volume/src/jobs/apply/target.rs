@@ -303,7 +303,6 @@ impl Lane<'_> {
         for ((number, step), outcome) in self.numbers.drain(..steps.len()).zip(steps).zip(outcomes) {
             let Step::Late { fop, bytes, .. } = step else { unreachable!("a lane sends no others") };
             let is_short = matches!(outcome, Ok((Reply::Written { len, .. }, _)) if len < bytes);
-            tracing::trace!(?fop, error = ?outcome.as_ref().err(), "applied");
             done.push((number, fop, if is_short { Err(Errno::ENOSPC) } else { outcome.map(|(reply, _)| reply) }));
         }
         true

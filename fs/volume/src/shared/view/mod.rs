@@ -202,8 +202,10 @@ impl View {
 
     /// The same for another group. One that is newer than the view has no primary, like one that [has gone](Self::has_gone).
     pub(crate) fn of_group(&self, group: usize) -> Self {
-        let State { routes, view, .. } = &mut *self.shared.state.write().expect("no panic holds it");
-        routes.extend((routes.len()..=group).map(|group| route_of(view, group, 1)));
+        if self.shared.state.read().expect("no panic holds it").routes.len() <= group {
+            let State { routes, view, .. } = &mut *self.shared.state.write().expect("no panic holds it");
+            routes.extend((routes.len()..=group).map(|group| route_of(view, group, 1)));
+        }
         Self { shared: Arc::clone(&self.shared), group, backoff: Mutex::default(), watch: Mutex::default() }
     }
 
