@@ -129,8 +129,8 @@ impl Lookup {
     }
 
     /// Appends the watchers of a key, each once.
-    pub(super) fn find(&self, key: &Bytes, out: &mut Vec<WatchId>) {
-        if let Some(ids) = self.exact.get(&key[..]) {
+    pub(super) fn find(&self, key: &[u8], out: &mut Vec<WatchId>) {
+        if let Some(ids) = self.exact.get(key) {
             ids.append_to(out);
         }
         for &len in self.prefix_lens.range(..=key.len()).map(|(len, _)| len) {
@@ -139,10 +139,10 @@ impl Lookup {
             }
         }
         for ((start, end), ids) in &self.ranges {
-            if start > key {
+            if start[..] > *key {
                 break;
             }
-            if end.is_empty() || key < end {
+            if end.is_empty() || *key < end[..] {
                 ids.append_to(out);
             }
         }

@@ -18,7 +18,8 @@
 //! | `codec.rs`, `backend.rs` | tables and records; opening redb |
 //! | `snapshot.rs`, `backup.rs` | the stream both ways; backup files |
 //! | `etcd/` | etcd's database format, both ways; `bulk.rs` + `sort.rs` build the tables from it |
-//! | `watch.rs` + `lookup.rs`, `lessor.rs` | the watch hub; the leader's clock on leases, and `lease_checkpoint.rs` what its successor learns of it |
+//! | `watch.rs`, `watcher.rs`, `lookup.rs` | the watch hub; for watchers that lag, `cursors.rs` their places and `events.rs` the history |
+//! | `lessor.rs` | the leader's clock on leases, and `lease_checkpoint.rs` what its successor learns of it |
 //! | `defragment.rs`, `hash.rs` | a smaller file; hashes of the state |
 //!
 //! # Invariants
@@ -149,9 +150,11 @@ mod check;
 mod codec;
 mod compat;
 mod current;
+mod cursors;
 mod defragment;
 mod error;
 mod etcd;
+mod events;
 mod fold;
 mod hash;
 mod history;
@@ -175,12 +178,14 @@ mod tally;
 mod txn;
 pub mod types;
 mod watch;
+mod watcher;
 
 pub use alarm::adds;
 pub use backup::{Backup, BackupError, BackupOrigin, BackupReader, BackupSummary, Refound};
 pub use check::check_command;
 pub use error::{ReadError, StoreError};
 pub use etcd::EtcdInventory;
+pub(crate) use events::{HistoryPage, HistoryRead};
 pub(crate) use lease_checkpoint::{LeaseCheckpoint, SavedLeases};
 pub use lessor::Lessor;
 pub(crate) use lessor::Saved;

@@ -7,8 +7,8 @@ use super::backend::{Engine, make_file, open_backend, open_file};
 use super::backup::Refound;
 use super::base::{Base, read_account, read_state, read_state_of};
 use super::codec::{
-    ALARMS, ATTACHED, AUTH, Def, FORMAT_VERSION, LEASES, Logged, MEMBERS, META, META_KEYS, META_STATE, PLAIN_TABLES, Rev, SNAPSHOT_TABLES,
-    State, damaged, tables_of,
+    ALARMS, ATTACHED, AUTH, Def, FORMAT_VERSION, LEASES, MEMBERS, META, META_KEYS, META_STATE, PLAIN_TABLES, SNAPSHOT_TABLES, State,
+    damaged, tables_of,
 };
 use super::current;
 use super::defragment::StoreFile;
@@ -33,8 +33,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// A page of history holds about so many bytes of keys and values, unless one revision alone has more.
-const EVENT_PAGE_BYTES_MAX: usize = 1 << 20;
 /// Changes that one checkpoint looks at for garbage.
 const COLLECT_PER_CHECKPOINT_MAX: usize = 100_000;
 
@@ -170,7 +168,7 @@ pub(super) fn read_lock<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
     lock.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn write_lock<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+pub(super) fn write_lock<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
     lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -612,32 +610,6 @@ impl Store {
         Ok(self.reading(keyspace).view().get(key, true)?.map(|hit| hit.kv))
     }
 
-    /// History in `[from, upto]`: whole revisions, about `events_max` events or 1 MiB, at least one revision.
-    pub fn events_since(&self, keyspace: Keyspace, from: Revision, upto: Revision, events_max: usize) -> Result<EventPage, ReadError> {
-        let reading = self.reading(keyspace);
-        let view = reading.view();
-        if from.0 < view.compact {
-            return Err(ReadError::CompactedAt(Revision(view.compact)));
-        }
-        let end = upto.0.min(view.revision).saturating_add(1);
-        let mut page = EventPage { events: Vec::new(), next: Revision(end.max(from.0)) };
-        if from.0 >= end {
-            return Ok(page);
-        }
-        let (mut main, mut bytes) = (0, 0);
-        view.for_each_logged(Rev { main: from.0, sub: 0 }, Rev { main: end, sub: 0 }, |rev, logged| {
-            if rev.main != main && (page.events.len() >= events_max || bytes >= EVENT_PAGE_BYTES_MAX) && main != 0 {
-                page.next = Revision(rev.main);
-                return Ok(false);
-            }
-            main = rev.main;
-            bytes += logged.key.len() + logged.value.len();
-            page.events.push(event(&view, rev, logged)?);
-            Ok(true)
-        })?;
-        Ok(page)
-    }
-
     /// A checkpoint that looks at about `changes_max` changes for what compaction made unreachable, and removes
     /// it; true when more is left. Every checkpoint does some of it.
     pub fn collect_garbage(&self, changes_max: usize) -> Result<bool, StoreError> {
@@ -775,18 +747,4 @@ pub(super) fn lease_info(key: &[u8], value: &[u8]) -> Result<LeaseInfo, StoreErr
         (Ok(id), Ok(ttl_s)) => Ok(LeaseInfo { id: i64::from_be_bytes(id), ttl_s: i64::from_le_bytes(ttl_s) }),
         _ => Err(damaged("leases", "record", value)),
     }
-}
-
-fn event(view: &View<'_>, rev: Rev, logged: &Logged<'_>) -> Result<Event, StoreError> {
-    let kv = KeyValue {
-        key: Bytes::copy_from_slice(logged.key),
-        value: Bytes::copy_from_slice(logged.value),
-        create_revision: Revision(logged.create),
-        mod_revision: Revision(rev.main),
-        version: logged.version,
-        lease: logged.lease,
-    };
-    // What the compaction revision superseded is gone, or about to go.
-    let prev_kv = if logged.prev == Rev::NONE || rev.main <= view.compact { None } else { view.logged(logged.prev)? };
-    Ok(Event { delete: logged.delete, kv, prev_kv })
 }

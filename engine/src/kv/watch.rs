@@ -1,18 +1,24 @@
 //! Watchers.
 //!
-//! A watcher in step gets changes as they are applied, through its own bounded queue. One that starts in the
-//! past, or whose queue is full, lags: it reads the history out of the store, in bounded portions shared with
-//! the others that lag. So a slow client costs the memory of one queue, never more, and loses nothing unless
-//! compaction overtakes it, which it is told.
+//! A watcher in step gets changes as they are applied, through its own bounded queue. One that starts in the past, or whose queue is
+//! full, lags: it reads the history out of the store, in bounded pages shared with the others that lag. When all queues together take too
+//! much memory, the largest are dropped, and their watchers lag too. So a slow client loses nothing unless compaction overtakes it, which
+//! it is told.
 
-use super::error::{ReadError, StoreError};
+use super::cursors::{Cursors, Ticket};
+use super::error::StoreError;
+use super::events::{HistoryPage, HistoryRead, PAGE_BYTES_MAX, event_bytes};
 use super::lookup::Lookup;
-use super::store::{Store, Wanted};
+use super::store::{EventPage, Store, Wanted, read_lock, write_lock};
 use super::types::{Event, Keyspace, WatchId, WatchRequest};
+use super::watcher::{Mode, QueueMemory, SharedEvent, Watcher};
 use crate::types::Revision;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::sync::{Arc, RwLock};
+
+/// All queues together may take the memory of so many full ones.
+const FULL_QUEUES_MAX: usize = 32;
 
 /// What a watcher gets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +42,13 @@ pub enum WatchOutput {
     },
 }
 
+impl WatchOutput {
+    /// The size of its keys and values.
+    pub(crate) fn bytes(&self) -> usize {
+        if let Self::Events { events, .. } = self { events.iter().map(event_bytes).sum() } else { 0 }
+    }
+}
+
 /// Bounds of the hub.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchConfig {
@@ -54,84 +67,6 @@ impl Default for WatchConfig {
     }
 }
 
-/// How a watcher gets its events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
-    /// From [`WatchHub::on_events`].
-    Synced,
-    /// From [`WatchHub::catch_up`].
-    Behind,
-    /// From `catch_up`, once its queue has room again.
-    Parked,
-}
-
-#[derive(Debug)]
-struct Watcher {
-    keyspace: Keyspace,
-    request: WatchRequest,
-    mode: Mode,
-    /// No event below it is wanted any more. While in step, what the hub has seen counts as well.
-    next: Revision,
-    queue: VecDeque<Arc<Event>>,
-    queued_bytes: usize,
-    /// Taken off the front of the queue by [`WatchHub::prepare`].
-    prepared: Option<Box<WatchOutput>>,
-    /// The consumer knows that there is output, or will be told: no need to tell again.
-    announced: bool,
-    progress_due: bool,
-    compacted: Option<Revision>,
-}
-
-fn event_bytes(event: &Event) -> usize {
-    let prev = event.prev_kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
-    event.kv.key.len() + event.kv.value.len() + prev
-}
-
-impl Watcher {
-    /// Queues an event if it is wanted; false when the queue is full. Then nothing of the event's revision
-    /// is in the queue, and `next` is that revision.
-    fn offer(&mut self, event: &Arc<Event>, config: &WatchConfig) -> bool {
-        let revision = event.kv.mod_revision;
-        let filtered = if event.delete { self.request.no_delete } else { self.request.no_put };
-        if filtered || revision < self.next {
-            return true;
-        }
-        let full = self.queue.len() >= config.queue_events_max || self.queued_bytes >= config.queue_bytes_max;
-        if full && self.queue.front().is_some_and(|first| first.kv.mod_revision != revision) {
-            while self.queue.back().is_some_and(|last| last.kv.mod_revision == revision) {
-                self.queued_bytes -= self.queue.pop_back().map_or(0, |last| event_bytes(&last));
-            }
-            self.next = revision;
-            return false;
-        }
-        self.queued_bytes += event_bytes(event);
-        self.queue.push_back(Arc::clone(event));
-        true
-    }
-
-    /// Takes whole revisions off the queue until there are `events_max` events.
-    fn take(&mut self, events_max: usize) -> Option<WatchOutput> {
-        let mut revision = self.queue.front()?.kv.mod_revision;
-        let mut events = Vec::new();
-        while let Some(first) = self.queue.front() {
-            if first.kv.mod_revision != revision && events.len() >= events_max {
-                break;
-            }
-            revision = first.kv.mod_revision;
-            if let Some(event) = self.queue.pop_front() {
-                self.queued_bytes -= event_bytes(&event);
-                let prev_kv = event.prev_kv.as_ref().filter(|_| self.request.prev_kv).cloned();
-                events.push(Event { delete: event.delete, kv: event.kv.clone(), prev_kv });
-            }
-        }
-        Some(WatchOutput::Events { revision, events })
-    }
-
-    fn has_output(&self) -> bool {
-        self.prepared.is_some() || !self.queue.is_empty() || self.compacted.is_some() || (self.progress_due && self.mode == Mode::Synced)
-    }
-}
-
 /// How many watchers a key space has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchCounts {
@@ -143,29 +78,63 @@ pub struct WatchCounts {
     pub pending_events: usize,
 }
 
-impl WatchCounts {
-    /// [`Watcher::offer`], counted.
-    fn offer(&mut self, watcher: &mut Watcher, event: &Arc<Event>, config: &WatchConfig) -> bool {
-        let before = watcher.queue.len();
-        let fits = watcher.offer(event, config);
-        self.pending_events = self.pending_events + watcher.queue.len() - before;
-        fits
-    }
-}
-
 /// One key space's side of the hub.
 #[derive(Debug, Default)]
 struct Side {
     /// The last revision that `on_events` told of.
     seen: Revision,
     synced: Lookup,
-    /// Those behind, parked ones too.
-    lagging: Lookup,
+    /// Those behind, parked ones too. A [`HistoryRead`] shares it.
+    lagging: Arc<RwLock<Lookup>>,
     /// Those behind that may be served.
-    behind: BTreeSet<WatchId>,
+    cursors: Cursors,
     /// Those that are asked for their progress and have yet to begin, by the revision that they begin at.
     early: BTreeSet<(Revision, WatchId)>,
     counts: WatchCounts,
+}
+
+impl Side {
+    /// Changes a watcher's queue, and keeps the count of events.
+    fn count<R>(&mut self, watcher: &mut Watcher, change: impl FnOnce(&mut Watcher) -> R) -> R {
+        self.counts.pending_events -= watcher.queued_events();
+        let result = change(watcher);
+        self.counts.pending_events += watcher.queued_events();
+        result
+    }
+
+    fn set_mode(&mut self, id: WatchId, watcher: &mut Watcher, mode: Mode) {
+        match (std::mem::replace(&mut watcher.mode, mode) == Mode::Synced, mode == Mode::Synced) {
+            (true, false) => {
+                self.counts.slow += 1;
+                self.synced.remove(id, &watcher.request);
+                write_lock(&self.lagging).insert(id, &watcher.request);
+            }
+            (false, true) => {
+                self.counts.slow -= 1;
+                write_lock(&self.lagging).remove(id, &watcher.request);
+                self.synced.insert(id, &watcher.request);
+            }
+            _ => {}
+        }
+    }
+
+    /// Lets a watcher read the history from its next revision on.
+    fn start_catch_up(&mut self, id: WatchId, watcher: &mut Watcher) {
+        let ticket = self.cursors.join(id, watcher.next);
+        self.set_mode(id, watcher, Mode::Behind(ticket));
+    }
+
+    /// Queues an event, or parks the watcher.
+    fn offer(&mut self, id: WatchId, watcher: &mut Watcher, event: &Arc<SharedEvent>, config: &WatchConfig) {
+        if !self.count(watcher, |watcher| watcher.offer(event, config)) {
+            self.set_mode(id, watcher, Mode::Parked);
+        }
+    }
+}
+
+/// The watcher of a ticket that is still valid.
+fn holder(watchers: &mut BTreeMap<WatchId, Box<Watcher>>, ticket: Ticket) -> Option<&mut Watcher> {
+    watchers.get_mut(&ticket.watcher).map(Box::as_mut).filter(|watcher| watcher.mode == Mode::Behind(ticket))
 }
 
 /// All watchers of a member.
@@ -183,6 +152,9 @@ pub struct WatchHub {
     prev_kvs: usize,
     last_id: u64,
     ready: VecDeque<WatchId>,
+    memory: QueueMemory,
+    /// The key spaces take turns at reading history.
+    last_read: Keyspace,
     /// Spared allocations.
     interested: Vec<WatchId>,
 }
@@ -199,6 +171,8 @@ impl WatchHub {
             prev_kvs: 0,
             last_id: 0,
             ready: VecDeque::new(),
+            memory: QueueMemory::default(),
+            last_read: Keyspace::System,
             interested: Vec::new(),
         }
     }
@@ -210,28 +184,13 @@ impl WatchHub {
         let id = WatchId(self.last_id);
         let side = &mut self.sides[keyspace as usize];
         let next = if request.start_revision.0 == 0 { side.seen.next() } else { request.start_revision };
-        let mode = if next > side.seen { Mode::Synced } else { Mode::Behind };
-        if mode == Mode::Synced {
-            side.synced.insert(id, &request);
-        } else {
-            side.lagging.insert(id, &request);
-            side.behind.insert(id);
-            side.counts.slow += 1;
-        }
+        side.synced.insert(id, &request);
         side.counts.watchers += 1;
         self.prev_kvs += usize::from(request.prev_kv);
-        let watcher = Watcher {
-            keyspace,
-            request,
-            mode,
-            next,
-            queue: VecDeque::new(),
-            queued_bytes: 0,
-            prepared: None,
-            announced: false,
-            progress_due: false,
-            compacted: None,
-        };
+        let mut watcher = Watcher::new(keyspace, request, next);
+        if next <= side.seen {
+            side.start_catch_up(id, &mut watcher);
+        }
         self.watchers.insert(id, Box::new(watcher));
         id
     }
@@ -242,12 +201,11 @@ impl WatchHub {
         self.prev_kvs -= usize::from(watcher.request.prev_kv);
         let side = &mut self.sides[watcher.keyspace as usize];
         side.synced.remove(id, &watcher.request);
-        side.lagging.remove(id, &watcher.request);
-        side.behind.remove(&id);
+        write_lock(&side.lagging).remove(id, &watcher.request);
         side.early.remove(&(watcher.next, id));
         side.counts.watchers -= 1;
         side.counts.slow -= usize::from(watcher.mode != Mode::Synced);
-        side.counts.pending_events -= watcher.queue.len();
+        side.counts.pending_events -= watcher.queued_events();
         true
     }
 
@@ -279,25 +237,21 @@ impl WatchHub {
     /// [`Self::wants`]) that was not skipped, in
     /// order, whether it has events or not.
     pub fn on_events(&mut self, keyspace: Keyspace, revision: Revision, events: &[Event]) {
-        let side = &mut self.sides[keyspace as usize];
-        if revision <= side.seen {
+        if revision <= self.seen(keyspace) {
             return;
         }
+        self.limit_memory();
+        let side = &mut self.sides[keyspace as usize];
         for event in events {
             self.interested.clear();
             side.synced.find(&event.kv.key, &mut self.interested);
             if self.interested.is_empty() {
                 continue;
             }
-            let shared = Arc::new(event.clone());
+            let shared = self.memory.share(event.clone());
             for &id in &self.interested {
                 let Some(watcher) = self.watchers.get_mut(&id) else { continue };
-                if !side.counts.offer(watcher, &shared, &self.config) {
-                    watcher.mode = Mode::Parked;
-                    side.counts.slow += 1;
-                    side.synced.remove(id, &watcher.request);
-                    side.lagging.insert(id, &watcher.request);
-                }
+                side.offer(id, watcher, &shared, &self.config);
                 Self::announce(&mut self.ready, id, watcher);
             }
         }
@@ -328,100 +282,135 @@ impl WatchHub {
                 }
                 watcher.next = watcher.next.max(before.next());
                 if watcher.next <= side.seen {
-                    watcher.mode = Mode::Behind;
-                    side.counts.slow += 1;
-                    side.synced.remove(id, &watcher.request);
-                    side.lagging.insert(id, &watcher.request);
-                    side.behind.insert(id);
+                    side.start_catch_up(id, watcher);
                 }
             }
             self.begin_early(keyspace);
         }
     }
 
-    /// Whether [`Self::catch_up`] has something to do.
+    /// Whether [`Self::catch_up`] may have something to do.
     #[must_use]
     pub fn needs_catch_up(&self) -> bool {
-        self.sides.iter().any(|side| !side.behind.is_empty())
+        self.sides.iter().any(|side| !side.cursors.is_empty())
     }
 
     /// Reads one bounded portion of history for those that lag and have room. True when another call would
     /// do more.
     pub fn catch_up(&mut self, store: &Store) -> Result<bool, StoreError> {
-        for keyspace in [Keyspace::User, Keyspace::System] {
-            let side = &self.sides[keyspace as usize];
-            let next = side.behind.iter().filter_map(|id| self.watchers.get(id)).map(|w| w.next).min();
-            let Some(from) = next else { continue };
-            match store.events_since(keyspace, from, side.seen, self.config.catch_up_events_max) {
-                Ok(page) => self.feed(keyspace, &page.events, page.next),
-                Err(ReadError::CompactedAt(compact)) => self.overtaken(keyspace, compact),
-                Err(ReadError::Store(error)) => return Err(error),
-                // Not among the answers of `events_since`.
-                Err(ReadError::Kv(_)) => {}
-            }
+        if let Some(read) = self.next_read() {
+            self.feed(store, read.run(store)?)?;
         }
         Ok(self.needs_catch_up())
     }
 
-    /// Gives a portion of history to those behind; whoever has reached the present is in step from now on.
-    fn feed(&mut self, keyspace: Keyspace, events: &[Event], next: Revision) {
-        let side = &mut self.sides[keyspace as usize];
-        for event in events {
-            self.interested.clear();
-            side.lagging.find(&event.kv.key, &mut self.interested);
-            if self.interested.is_empty() {
-                continue;
-            }
-            let shared = Arc::new(event.clone());
-            for &id in &self.interested {
-                let Some(watcher) = self.watchers.get_mut(&id).filter(|w| w.mode == Mode::Behind) else { continue };
-                if !side.counts.offer(watcher, &shared, &self.config) {
-                    watcher.mode = Mode::Parked;
-                    side.behind.remove(&id);
-                }
-                Self::announce(&mut self.ready, id, watcher);
+    /// The first half of [`Self::catch_up`]. The page must be fed before this is called again.
+    pub(crate) fn next_read(&mut self) -> Option<HistoryRead> {
+        for _ in 0..self.sides.len() {
+            self.last_read = if self.last_read == Keyspace::User { Keyspace::System } else { Keyspace::User };
+            let is_valid = |ticket: &Ticket| self.watchers.get(&ticket.watcher).is_some_and(|w| w.mode == Mode::Behind(*ticket));
+            if let Some(from) = self.sides[self.last_read as usize].cursors.choose(is_valid) {
+                return Some(self.read_from(self.last_read, from));
             }
         }
-        let (watchers, ready) = (&mut self.watchers, &mut self.ready);
-        let Side { seen, synced, lagging, behind, counts, .. } = side;
-        behind.retain(|&id| {
-            let Some(watcher) = watchers.get_mut(&id) else { return false };
-            watcher.next = watcher.next.max(next);
-            if watcher.next <= *seen {
-                return true;
+        None
+    }
+
+    fn read_from(&self, keyspace: Keyspace, from: Revision) -> HistoryRead {
+        let Side { seen, lagging, .. } = &self.sides[keyspace as usize];
+        let wanted = if self.prev_kvs == 0 { Wanted::Event } else { Wanted::EventAndPrev };
+        HistoryRead { keyspace, revisions: from..=*seen, events_max: self.config.catch_up_events_max, keys: Arc::clone(lagging), wanted }
+    }
+
+    /// The second half. If the page ends at what was the present, this also reads what has been applied since: otherwise a busy
+    /// store would stay ahead for ever.
+    pub(crate) fn feed(&mut self, store: &Store, page: HistoryPage) -> Result<(), StoreError> {
+        let (keyspace, end) = (page.keyspace, page.revisions.end().next());
+        let is_last = page.page.as_ref().is_ok_and(|page| page.next == end);
+        self.limit_memory();
+        self.distribute(page);
+        if is_last && self.sides[keyspace as usize].cursors.has_cursor_at(end) {
+            self.distribute(self.read_from(keyspace, end).run(store)?);
+        }
+        Ok(())
+    }
+
+    fn distribute(&mut self, HistoryPage { keyspace, revisions, page }: HistoryPage) {
+        match page {
+            Ok(page) => self.advance(keyspace, *revisions.start(), page),
+            Err(compact) => self.overtaken(keyspace, compact),
+        }
+    }
+
+    /// Gives a page to the watchers whose cursors are within it. If it reaches the present, they are in step from now on.
+    fn advance(&mut self, keyspace: Keyspace, from: Revision, EventPage { events, next }: EventPage) {
+        let side = &mut self.sides[keyspace as usize];
+        let (tickets, mut served) = (side.cursors.take(from..next.next()), BTreeSet::new());
+        for event in events {
+            self.interested.clear();
+            read_lock(&side.lagging).find(&event.kv.key, &mut self.interested);
+            let shared = self.memory.share(event);
+            for &id in &self.interested {
+                if let Some(watcher) = self.watchers.get_mut(&id)
+                    && let Mode::Behind(ticket) = watcher.mode
+                    && tickets.contains(&ticket)
+                {
+                    side.offer(id, watcher, &shared, &self.config);
+                    served.insert(ticket);
+                    Self::announce(&mut self.ready, id, watcher);
+                }
             }
-            watcher.mode = Mode::Synced;
-            counts.slow -= 1;
-            lagging.remove(id, &watcher.request);
-            synced.insert(id, &watcher.request);
-            Self::announce(ready, id, watcher);
-            false
-        });
+        }
+        let is_present = next > side.seen;
+        for &ticket in if is_present { &tickets } else { &served } {
+            let Some(watcher) = holder(&mut self.watchers, ticket) else { continue };
+            watcher.next = watcher.next.max(next);
+            if is_present {
+                side.set_mode(ticket.watcher, watcher, Mode::Synced);
+                Self::announce(&mut self.ready, ticket.watcher, watcher);
+            }
+        }
+        if !is_present {
+            side.cursors.put(next, tickets);
+        }
     }
 
     fn overtaken(&mut self, keyspace: Keyspace, compact: Revision) {
-        let (watchers, ready) = (&mut self.watchers, &mut self.ready);
-        let Side { lagging, behind, .. } = &mut self.sides[keyspace as usize];
-        behind.retain(|&id| {
-            let Some(watcher) = watchers.get_mut(&id) else { return false };
-            if watcher.next >= compact {
-                return true;
-            }
-            watcher.compacted = Some(compact);
-            lagging.remove(id, &watcher.request);
-            Self::announce(ready, id, watcher);
-            false
-        });
+        let side = &mut self.sides[keyspace as usize];
+        for ticket in side.cursors.take(Revision(0)..compact) {
+            let Some(watcher) = holder(&mut self.watchers, ticket) else { continue };
+            (watcher.compacted, watcher.mode) = (Some(compact), Mode::Parked);
+            write_lock(&side.lagging).remove(ticket.watcher, &watcher.request);
+            Self::announce(&mut self.ready, ticket.watcher, watcher);
+        }
+    }
+
+    /// Above the limit, drops the largest queues until half of it is free. It runs before events are added, not after, so that a
+    /// revision that exceeds the limit by itself can still be delivered.
+    fn limit_memory(&mut self) {
+        let bytes_max = self.config.queue_bytes_max.saturating_mul(FULL_QUEUES_MAX);
+        if self.memory.bytes() <= bytes_max {
+            return;
+        }
+        let mut queues = BinaryHeap::from_iter(self.watchers.iter().map(|(id, watcher)| (watcher.memory(), *id)));
+        while self.memory.bytes() > bytes_max / 2
+            && let Some((1.., id)) = queues.pop()
+            && let Some(watcher) = self.watchers.get_mut(&id)
+        {
+            // It had output, so its consumer will poll it, which ends the parking.
+            let side = &mut self.sides[watcher.keyspace as usize];
+            side.count(watcher, Watcher::rewind);
+            side.set_mode(id, watcher, Mode::Parked);
+        }
     }
 
     /// Copies the events of a very large revision for the watchers that are about to be told of it, so that [`Self::poll`] is quick.
     pub(crate) fn prepare(&mut self) {
         for id in &self.ready {
-            let large = |w: &&mut Box<Watcher>| w.prepared.is_none() && w.queue.len() > self.config.queue_events_max;
+            let large = |w: &&mut Box<Watcher>| w.prepared.is_none() && w.queued_events() > self.config.queue_events_max;
             if let Some(watcher) = self.watchers.get_mut(id).filter(large) {
-                let before = watcher.queue.len();
-                watcher.prepared = watcher.take(before).map(Box::new);
-                self.sides[watcher.keyspace as usize].counts.pending_events -= before;
+                let all = self.sides[watcher.keyspace as usize].count(watcher, |watcher| watcher.take(usize::MAX, usize::MAX));
+                watcher.prepared = all.map(Box::new);
             }
         }
     }
@@ -437,22 +426,16 @@ impl WatchHub {
         None
     }
 
-    /// Takes a watcher's next output: about `events_max` events at most, whole revisions. A consumer without
+    /// Takes a watcher's next output: about `events_max` events or 1 MiB at most, whole revisions. A consumer without
     /// room stops polling and goes on later: nothing is lost meanwhile. After [`WatchOutput::Compacted`] the
     /// watcher is gone.
     pub fn poll(&mut self, id: WatchId, events_max: usize) -> Option<WatchOutput> {
         let watcher = self.watchers.get_mut(&id)?;
         let side = &mut self.sides[watcher.keyspace as usize];
-        let before = watcher.queue.len();
-        let output = watcher.prepared.take().map(|output| *output).or_else(|| watcher.take(events_max));
-        side.counts.pending_events -= before - watcher.queue.len();
-        if watcher.mode == Mode::Parked
-            && watcher.compacted.is_none()
-            && watcher.queue.len() <= self.config.queue_events_max / 2
-            && watcher.queued_bytes <= self.config.queue_bytes_max / 2
-        {
-            watcher.mode = Mode::Behind;
-            side.behind.insert(id);
+        let prepared = watcher.prepared.take().map(|output| *output);
+        let output = prepared.or_else(|| side.count(watcher, |watcher| watcher.take(events_max, PAGE_BYTES_MAX)));
+        if watcher.mode == Mode::Parked && watcher.compacted.is_none() && watcher.has_room(&self.config) {
+            side.start_catch_up(id, watcher);
         }
         if output.is_some() {
             return output;

@@ -285,6 +285,7 @@ impl<I: Io> MemberCore<I> {
             Err(crate::wal::WalError::QueueFull { .. }) => return Ok(()),
             Err(e) => return Err(e.to_string()),
         }
+        self.keep_for_joiners(target);
         self.raft.compact(target);
         let gone = target.0 - self.compacted.0;
         self.sizes.drain(..usize::try_from(gone).unwrap_or(usize::MAX).min(self.sizes.len()));
@@ -292,7 +293,7 @@ impl<I: Io> MemberCore<I> {
         Ok(())
     }
 
-    /// Keeps a tail for slow followers, bounded in entries and bytes, and what running transfers will need.
+    /// Keeps a tail for slow followers, bounded in entries and bytes.
     fn compaction_target(&self, durable: Index) -> Index {
         let (mut entries, mut bytes) = (0_u64, 0_u64);
         for length in self.sizes.iter().rev() {
@@ -302,13 +303,7 @@ impl<I: Io> MemberCore<I> {
             entries += 1;
             bytes += u64::from(*length);
         }
-        let mut target = durable.min(Index(self.applied.0 - entries.min(self.applied.0)));
-        if let Some(sent) = self.transfers.oldest() {
-            // A transfer that takes very long does not keep the log for ever: its follower gets another.
-            let floor = self.applied.0.saturating_sub(self.config.tail_entries.saturating_mul(8));
-            target = target.min(sent.max(Index(floor)));
-        }
-        target
+        durable.min(Index(self.applied.0 - entries.min(self.applied.0)))
     }
 
     /// Whether the store lags so far behind that taking more proposals would only fill memory.

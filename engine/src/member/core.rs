@@ -2,6 +2,7 @@
 
 use super::disk::DiskWatch;
 use super::job::{StoreDone, StoreJob};
+use super::joiners::Joiners;
 use super::leader::LeaderSide;
 use super::leases::Leases;
 use super::origin::Origin;
@@ -51,6 +52,7 @@ pub struct MemberCore<I: Io> {
     /// An empty one while a task has it.
     pub(super) hub: WatchHub,
     pub(super) transfers: Transfers,
+    pub(super) joiners: Joiners,
     /// Committed entries that are not applied, and their size.
     pub(super) to_apply: VecDeque<Entry>,
     pub(super) to_apply_bytes: usize,
@@ -107,6 +109,7 @@ impl<I: Io> MemberCore<I> {
             tasks: Tasks::default(),
             hub: WatchHub::new(WatchConfig::default(), &store),
             transfers: Transfers::new(rng.random()),
+            joiners: Joiners::new(config.spool_dir.clone()),
             raft,
             wal: opened.wal,
             outputs: VecDeque::new(),
@@ -171,7 +174,7 @@ impl<I: Io> MemberCore<I> {
 
     fn on_peer(&mut self, now: Time, from: NodeId, msg: PeerMessage) {
         match msg {
-            PeerMessage::Raft(msg) if self.campaign_held(&msg) => {}
+            PeerMessage::Raft(msg) if self.campaign_held(&msg) || self.is_overrun_by(&msg) => {}
             PeerMessage::Raft(msg) => self.raft.step(now, from, msg),
             PeerMessage::Forward(forward) => self.on_forward(now, from, forward),
             PeerMessage::Ask { id, ask } => self.on_ask(now, from, id, ask),
@@ -218,6 +221,7 @@ impl<I: Io> MemberCore<I> {
         self.origin_tick(now);
         self.check_moving(now);
         self.drive_transfers(now);
+        self.drive_joiners(now);
         self.maintain(now);
         self.flush_tasks(now)?;
         self.check_stopped(now);

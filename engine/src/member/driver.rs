@@ -5,19 +5,18 @@
 
 use super::apply::RECENT_BYTES_HURRY;
 use super::core::MemberCore;
+use super::feeder::Feeder;
 use super::handle::{Call, Clock, Control, Inbox, ReplyTo};
 use super::job::{StoreDone, StoreJob};
 use super::stats::SharedStats;
 use super::task::{Task, TaskDone};
 use super::types::{MemberError, MemberEvent, MemberOutput, PeerMessage};
-use super::watches::WatchSink;
 use crate::io::Io;
 use crate::io::uring::Readiness;
-use crate::kv::WatchId;
 use crate::types::{NodeId, Time};
 use brickraft_driver::since;
 use brickraft_driver::task::{self, Cancelled};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,10 +31,6 @@ const BATCH_MAX: usize = 1024;
 const REST_MAX: Duration = Duration::from_millis(10);
 /// And for less than this it does not sleep: waking up has its price.
 const REST_MIN: Duration = Duration::from_millis(2);
-/// Watchers are fed for about so long in one turn.
-const FEED_MAX: Duration = Duration::from_millis(10);
-/// Events of one watcher in one update.
-const WATCH_EVENTS_MAX: usize = 1000;
 
 /// How a member reaches its peers: channels whose other ends somebody with sockets holds.
 pub struct Transport {
@@ -103,12 +98,6 @@ impl Alarm {
     }
 }
 
-struct Watcher {
-    sink: WatchSink,
-    /// The stream was full; it tells when it has room.
-    waiting: bool,
-}
-
 /// A call about watchers that came while a task had them.
 enum Deferred {
     Call(Call),
@@ -124,11 +113,7 @@ struct Driver<I: Io> {
     transport: Transport,
     replies: BTreeMap<u64, ReplyTo>,
     next_request: u64,
-    watchers: BTreeMap<WatchId, Watcher>,
-    /// Watchers whose stream has room again.
-    roomy: BTreeSet<WatchId>,
-    /// Where feeding them goes on.
-    fed_next: WatchId,
+    feeder: Feeder,
     /// Bounded by the number of watches and of streams, each of which waits for the watch that it asked for.
     deferred: VecDeque<Deferred>,
     /// Bounded by the number of tasks.
@@ -204,9 +189,7 @@ async fn drive<I: Io>(mut core: MemberCore<I>, inbox: Inbox, transport: Transpor
         transport,
         replies: BTreeMap::new(),
         next_request: 1,
-        watchers: BTreeMap::new(),
-        roomy: BTreeSet::new(),
-        fed_next: WatchId(0),
+        feeder: Feeder::default(),
         deferred: VecDeque::new(),
         finished: mpsc::unbounded_channel(),
         alarm: Alarm::new(),
@@ -248,7 +231,7 @@ impl<I: Io> Driver<I> {
         while let Some(output) = self.core.poll_output() {
             self.output(output);
         }
-        self.feed_watchers();
+        self.feeder.run(&mut self.core);
         self.core.show_figures();
         self.show();
     }
@@ -323,7 +306,7 @@ impl<I: Io> Driver<I> {
                 Deferred::Control(control) => self.control(now, control),
             }
         }
-        self.feed_watchers();
+        self.feeder.run(&mut self.core);
     }
 
     /// Shows the status where it changed in something that others act on.
@@ -338,7 +321,7 @@ impl<I: Io> Driver<I> {
 
     async fn wait(&mut self, log: &LogReady) -> Woken {
         let timeout = self.core.next_timeout();
-        if timeout == Time(0) || (!self.roomy.is_empty() && !self.core.watches_busy()) {
+        if timeout == Time(0) || (self.feeder.has_work() && !self.core.watches_busy()) {
             // More to do at once; let the runtime's other tasks have a turn.
             task::yield_now().await;
             return Woken::Other;
@@ -432,8 +415,7 @@ impl<I: Io> Driver<I> {
                     // The caller is gone, and with it the stream that would cancel.
                     self.core.watch_cancel(id);
                 } else {
-                    self.watchers.insert(id, Watcher { sink, waiting: false });
-                    self.roomy.insert(id);
+                    self.feeder.add(id, sink);
                 }
             }
         }
@@ -446,80 +428,14 @@ impl<I: Io> Driver<I> {
             }
             Control::CancelWatch(id) => {
                 self.core.watch_cancel(id);
-                self.watchers.remove(&id);
-                self.roomy.remove(&id);
+                self.feeder.remove(id);
             }
-            Control::WatchReady(id) => {
-                if let Some(watcher) = self.watchers.get_mut(&id) {
-                    watcher.waiting = false;
-                    self.roomy.insert(id);
-                }
-            }
-            Control::WatchProgress(id) => {
-                self.core.watch_progress(id);
-                self.roomy.insert(id);
-            }
+            Control::WatchReady(id) => self.feeder.unblock(id),
+            Control::WatchProgress(id) => self.core.watch_progress(id),
             Control::Stop(done) => {
                 self.stop_replies.push(done);
                 self.core.handle(now, MemberEvent::Stop);
             }
-        }
-    }
-
-    fn feed_watchers(&mut self) {
-        if self.core.watches_busy() {
-            return;
-        }
-        while let Some(id) = self.core.watch_ready() {
-            self.roomy.insert(id);
-        }
-        if self.roomy.is_empty() {
-            return;
-        }
-        // In rotation, so that none starves when the time is up.
-        let until = brickraft_driver::now() + FEED_MAX;
-        while let Some(id) = self.roomy.range(self.fed_next..).next().or(self.roomy.first()).copied() {
-            self.roomy.remove(&id);
-            self.feed(id);
-            self.fed_next = WatchId(id.0 + 1);
-            if brickraft_driver::now() >= until {
-                break;
-            }
-        }
-    }
-
-    fn feed(&mut self, id: WatchId) {
-        let Some(watcher) = self.watchers.get_mut(&id) else { return };
-        while !watcher.waiting {
-            let permit = match watcher.sink.updates.try_reserve() {
-                Ok(permit) => permit,
-                // Only those with output wait for room, so that each that is told of some uses it.
-                Err(TrySendError::Full(())) if !self.core.watch_has_output(id) => {
-                    self.core.watch_poll(id, 0);
-                    return;
-                }
-                Err(TrySendError::Full(())) => {
-                    watcher.waiting = watcher.sink.block(id);
-                    continue;
-                }
-                Err(TrySendError::Closed(())) => {
-                    self.core.watch_cancel(id);
-                    break;
-                }
-            };
-            match self.core.watch_poll(id, WATCH_EVENTS_MAX) {
-                Some(update) => {
-                    let last = matches!(update, crate::kv::WatchOutput::Compacted { .. });
-                    permit.send(Box::new((id, update)));
-                    if last {
-                        break;
-                    }
-                }
-                None => return,
-            }
-        }
-        if !watcher.waiting {
-            self.watchers.remove(&id);
         }
     }
 

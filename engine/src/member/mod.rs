@@ -3,14 +3,14 @@
 //! [`MemberCore`] is sans-io: it takes events and the time, and yields outputs; [`driver`] runs it on a tokio
 //! current-thread runtime, [`handle`] is what the rest of the node talks to.
 //!
-//! - `watches`: the updates of many watches in one queue;
+//! - `watches`: the updates of many watches in one queue; `feeder` fills these queues;
 //! - `origin`: requests of this member's clients until they have their outcome;
 //! - `leader`: what it does for all while it leads;
 //! - `leases`: renewals, expiry and checkpoints of leases;
 //! - `disk`: notices a stalled disk, and hands leadership over;
 //! - `task`: long work beside the member's thread;
 //! - `apply`: committed entries into the store, checkpoints, compaction of the log;
-//! - `snapshot`: state to and from other members;
+//! - `snapshot`: state to and from other members; `joiners` and `backlog`: the entries that follow it;
 //! - `recovery`: the state out of log and store, a table of cases;
 //! - `alone`: a cluster of one out of a survivor, and a new cluster out of a backup.
 //!
@@ -64,7 +64,7 @@
 //!
 //! **Snapshots** are numbered chunks in a bounded window, resent from what is not acknowledged. The receiver spools them in
 //! an unnamed file and serves its old state until all are there. The store is restored durably first, then the log is
-//! marked; a crash in between is a row of the table.
+//! marked; a crash in between is a row of the table. The leader keeps the entries after the snapshot on disk until the follower has them.
 //!
 //! **A failed log or store** ends the member: pending requests fail with `server stopped`, nothing is sent any more, the
 //! driver returns the cause. **A graceful stop** transfers leadership to the most advanced live voter, waits until another
@@ -84,13 +84,16 @@
 
 mod alone;
 mod apply;
+mod backlog;
 mod core;
 mod disk;
 pub mod driver;
 pub mod envelope;
+mod feeder;
 pub mod handle;
 pub mod identity;
 pub mod job;
+mod joiners;
 mod leader;
 mod leases;
 mod origin;

@@ -20,7 +20,7 @@ use std::time::Duration;
 /// Transfers to followers at once; others are told to try again.
 const SENDING_MAX: usize = 3;
 /// Without an acknowledgement for so long, the window is sent again.
-const RESEND: Duration = Duration::from_secs(1);
+pub(super) const RESEND: Duration = Duration::from_secs(1);
 
 /// Chunks that wait to be spooled; the sender's window is smaller.
 const UNSPOOLED_MAX: usize = 64;
@@ -98,9 +98,9 @@ impl Transfers {
         Self { next_transfer: first, sending: BTreeMap::new(), receiving: None, spooling: false, installing: None, installed: None }
     }
 
-    /// The oldest state that is being sent; its follower will need the log from there on.
-    pub(super) fn oldest(&self) -> Option<Index> {
-        self.sending.values().map(|s| s.meta.index).min()
+    /// Whether this follower's snapshot is on its way, or is being installed.
+    pub(super) fn is_sending(&self, to: NodeId) -> bool {
+        self.sending.contains_key(&to)
     }
 
     /// This member's state is being replaced: it must not stand for election meanwhile.
@@ -116,7 +116,7 @@ impl Transfers {
 impl<I: Io> MemberCore<I> {
     /// A follower needs the store's state.
     pub(super) fn start_transfer(&mut self, now: Time, to: NodeId) -> Result<(), String> {
-        if self.transfers.sending.contains_key(&to) {
+        if self.transfers.is_sending(to) || self.joiners.is_in_backlog(to, self.compacted) {
             return Ok(());
         }
         if self.transfers.sending.len() >= SENDING_MAX {
@@ -135,6 +135,7 @@ impl<I: Io> MemberCore<I> {
         let transfer = self.transfers.next_transfer;
         self.transfers.next_transfer = transfer.wrapping_add(1);
         tracing::info!(to = %format_args!("{:016x}", to.0), index = meta.index.0, "snapshot: sending");
+        self.joiners.add(now, to, meta.index);
         let window = VecDeque::new();
         let term = self.raft.term();
         let sending = Sending { transfer, term, source, meta, window, next: 0, progress_at: now, sent_at: now };
@@ -190,7 +191,12 @@ impl<I: Io> MemberCore<I> {
     fn end_transfer(&mut self, now: Time, to: NodeId, ok: bool) {
         if self.transfers.sending.remove(&to).is_some() {
             tracing::info!(to = %format_args!("{:016x}", to.0), ok, "snapshot: transfer ended");
-            self.raft.report_snapshot(now, to, ok);
+            if !ok {
+                self.joiners.remove(to);
+            }
+            if !self.joiners.is_in_backlog(to, self.compacted) {
+                self.raft.report_snapshot(now, to, ok);
+            }
         }
     }
 

@@ -1,15 +1,18 @@
 //! Work that may take long or wait for the disk, and so must not run on the thread that sends heartbeats and renews leases.
 //!
 //! Unlike jobs (`job.rs`), several tasks may run at once. Each owns what it works on and gives it back with its result. That bounds
-//! them: one for the watch hub, one for each snapshot that is sent, one for the snapshot that is received, and one probe.
+//! them: one for the watch hub, one that reads history for it, one for each snapshot that is sent, one for the snapshot that is received,
+//! one for the backlog, and one probe.
 
 use super::apply::Batch;
+use super::backlog::Backlog;
 use super::core::MemberCore;
 use super::disk::Probe;
 use super::job::Spool;
+use super::joiners::{BacklogStep, StepResult};
 use super::snapshot::ChunkSource;
 use crate::io::Io;
-use crate::kv::{ApplyOutcome, Store, WatchConfig, WatchHub};
+use crate::kv::{ApplyOutcome, HistoryPage, HistoryRead, Store, StoreError, WatchConfig, WatchHub};
 use crate::types::{NodeId, Time};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -26,8 +29,10 @@ pub struct TaskDone(Done);
 
 #[derive(Debug)]
 pub(super) enum Work {
-    /// Apply a batch, if any, then read a page of history for watchers that lag.
-    Hub(Box<WatchHub>, Option<Batch>),
+    /// Apply a batch, if any, then give a page of history to the watchers that lag.
+    Hub(Box<WatchHub>, Option<Batch>, Option<HistoryPage>),
+    History(HistoryRead),
+    Backlog(Backlog, BacklogStep),
     /// Read the next chunk of a snapshot for this member and transfer.
     ReadChunk((NodeId, u64), Box<ChunkSource>),
     /// Add a chunk of this member's transfer to the spool, or to a new one in the directory.
@@ -42,6 +47,8 @@ type Applied = Option<(Batch, Vec<ApplyOutcome>)>;
 #[derive(Debug)]
 enum Done {
     Hub(Box<WatchHub>, Result<Applied, String>),
+    History(Result<HistoryPage, StoreError>),
+    Backlog(Backlog, StepResult),
     ReadChunk((NodeId, u64), Box<ChunkSource>, Result<Bytes, String>),
     Spool((NodeId, u64), io::Result<Spool>),
     Discard,
@@ -59,9 +66,14 @@ impl Task {
     #[must_use]
     pub fn run(self, store: &Store) -> TaskDone {
         TaskDone(match self.0 {
-            Work::Hub(mut hub, batch) => {
-                let result = run_with_hub(store, &mut hub, batch);
+            Work::Hub(mut hub, batch, page) => {
+                let result = run_with_hub(store, &mut hub, batch, page);
                 Done::Hub(hub, result)
+            }
+            Work::History(read) => Done::History(read.run(store)),
+            Work::Backlog(mut backlog, step) => {
+                let result = step.run(&mut backlog);
+                Done::Backlog(backlog, result)
             }
             Work::ReadChunk(transfer, mut source) => {
                 let chunk = source.read();
@@ -83,11 +95,15 @@ impl Task {
     }
 }
 
-fn run_with_hub(store: &Store, hub: &mut WatchHub, batch: Option<Batch>) -> Result<Applied, String> {
+fn run_with_hub(store: &Store, hub: &mut WatchHub, batch: Option<Batch>, page: Option<HistoryPage>) -> Result<Applied, String> {
     let applied = batch.map(|mut batch| batch.run(store, hub, true).map(|outcomes| (batch, outcomes))).transpose()?;
-    hub.catch_up(store).map_err(|e| format!("read history for watchers: {e}"))?;
+    page.map_or(Ok(()), |page| hub.feed(store, page)).map_err(history_error)?;
     hub.prepare();
     Ok(applied)
+}
+
+fn history_error(error: StoreError) -> String {
+    format!("read history for watchers: {error}")
 }
 
 /// A member's tasks.
@@ -100,6 +116,9 @@ pub(super) struct Tasks {
     hub_lent: Option<Time>,
     /// That task applies a batch.
     applying: bool,
+    reading_history: bool,
+    /// Read, and not yet given to the hub.
+    history: Option<HistoryPage>,
 }
 
 impl Tasks {
@@ -146,7 +165,11 @@ impl<I: Io> MemberCore<I> {
                     self.config.stats.count_applied(outcomes.len() as u64, now.since(since));
                     self.on_batch_applied(now, batch, outcomes)?;
                 }
+                // The next batch may take the hub before the turn ends.
+                self.read_history();
             }
+            Done::History(page) => (self.tasks.history, self.tasks.reading_history) = (Some(page.map_err(history_error)?), false),
+            Done::Backlog(backlog, result) => self.on_backlog_step(now, backlog, result),
             Done::ReadChunk(transfer, source, chunk) => self.on_chunk_read(now, transfer, source, chunk?),
             Done::Spool(transfer, spool) => self.on_spooled(transfer, spool),
             Done::Discard => {}
@@ -159,7 +182,17 @@ impl<I: Io> MemberCore<I> {
     pub(super) fn lend_hub(&mut self, now: Time, batch: Option<Batch>) {
         let hub = std::mem::replace(&mut self.hub, WatchHub::new(WatchConfig::default(), &self.store));
         (self.tasks.hub_lent, self.tasks.applying) = (Some(now), batch.is_some());
-        self.tasks.start(Work::Hub(Box::new(hub), batch));
+        let page = self.tasks.history.take();
+        self.tasks.start(Work::Hub(Box::new(hub), batch, page));
+    }
+
+    /// Starts to read a page for watchers that lag, once they have had the last one.
+    fn read_history(&mut self) {
+        let is_busy = self.watches_busy() || self.tasks.reading_history || self.tasks.history.is_some();
+        if !is_busy && let Some(read) = self.hub.next_read() {
+            self.tasks.reading_history = true;
+            self.tasks.start(Work::History(read));
+        }
     }
 
     pub(super) fn show_may_block(&self) {
@@ -168,9 +201,10 @@ impl<I: Io> MemberCore<I> {
 
     /// Ends a turn: lets watchers that lag catch up, and runs the tasks unless the driver does.
     pub(super) fn flush_tasks(&mut self, now: Time) -> Result<(), String> {
-        if !self.watches_busy() && !self.transfers.installing() && self.hub.needs_catch_up() {
+        if !self.watches_busy() && !self.transfers.installing() && self.tasks.history.is_some() {
             self.lend_hub(now, None);
         }
+        self.read_history();
         while !self.tasks.offloaded
             && let Some(task) = self.poll_task()
         {

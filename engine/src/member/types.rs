@@ -50,7 +50,7 @@ pub struct MemberConfig {
     pub snapshot_window_max: usize,
     /// The log.
     pub wal: crate::wal::WalConfig,
-    /// Where a snapshot that arrives is kept until it is complete; `None`: in memory.
+    /// Where a snapshot that arrives is kept until it is complete, and the entries after one that is sent; `None`: in memory.
     pub spool_dir: Option<std::path::PathBuf>,
     /// Directories whose disks are probed with a small write, twice in an election time-out.
     pub probe_dirs: Vec<std::path::PathBuf>,

@@ -11,29 +11,60 @@ use tokio::sync::{mpsc, oneshot};
 /// Updates that wait in one queue at most; then its watches catch up from the store's history.
 pub const WATCH_UPDATES_MAX: usize = 64;
 
-/// What a watch has. In a box: a channel takes room for 32 at once.
-pub(super) type Update = Box<(WatchId, WatchOutput)>;
+/// And it takes no further update once it holds so many bytes of keys and values.
+const WATCH_BYTES_MAX: usize = 2 << 20;
+
+/// What a watch has, and its size. In a box: a channel takes room for 32 at once.
+type Update = Box<(WatchId, WatchOutput, usize)>;
+
+/// What both ends of a queue keep up to date.
+#[derive(Default)]
+struct QueueState {
+    bytes: usize,
+    /// Watches with output that found no room, each once.
+    blocked: VecDeque<WatchId>,
+}
 
 /// The driver's end of a queue.
 #[derive(Clone)]
 pub(super) struct WatchSink {
-    pub(super) updates: mpsc::Sender<Update>,
-    /// Watches with output that found no room, each once.
-    blocked: Arc<Mutex<VecDeque<WatchId>>>,
+    updates: mpsc::Sender<Update>,
+    state: Arc<Mutex<QueueState>>,
 }
 
 impl WatchSink {
-    fn blocked(&self) -> MutexGuard<'_, VecDeque<WatchId>> {
-        self.blocked.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, QueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How many more updates may fit.
+    fn room(&self, state: &QueueState) -> usize {
+        if state.bytes < WATCH_BYTES_MAX { self.updates.capacity() } else { 0 }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.room(&self.state()) == 0
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.updates.is_closed()
+    }
+
+    /// The queue must not be full.
+    pub(super) fn send(&self, id: WatchId, output: WatchOutput) {
+        let bytes = output.bytes();
+        self.state().bytes += bytes;
+        let sent = self.updates.try_send(Box::new((id, output, bytes)));
+        assert!(!matches!(sent, Err(mpsc::error::TrySendError::Full(_))), "the driver is the only sender");
     }
 
     /// A watch found no room. True: it will be told when there is ([`Control::WatchReady`]); false: there is some by now.
     pub(super) fn block(&self, id: WatchId) -> bool {
-        let mut blocked = self.blocked();
+        let mut state = self.state();
         // The consumer takes updates before it looks here: if the queue is full now, it will look.
-        let full = self.updates.capacity() == 0;
+        let full = self.room(&state) == 0;
         if full {
-            blocked.push_back(id);
+            state.blocked.push_back(id);
         }
         full
     }
@@ -65,7 +96,7 @@ impl Drop for Asked<'_> {
 impl Watches {
     pub(super) fn new(handle: MemberHandle) -> Self {
         let (sender, updates) = mpsc::channel(WATCH_UPDATES_MAX);
-        Self { handle, sink: WatchSink { updates: sender, blocked: Arc::default() }, updates, open: BTreeSet::new() }
+        Self { handle, sink: WatchSink { updates: sender, state: Arc::default() }, updates, open: BTreeSet::new() }
     }
 
     /// Starts a watch; returns the member's number for it, unique in this process. Cancel safe: then there is none.
@@ -98,13 +129,10 @@ impl Watches {
     pub async fn next(&mut self) -> Option<(WatchId, WatchOutput)> {
         loop {
             let update = match self.updates.try_recv() {
-                Ok(update) => {
-                    self.wake(self.sink.updates.capacity());
-                    update
-                }
+                Ok(update) => update,
                 Err(_) => {
                     // Nothing comes by itself any more, whatever became of those who were told before.
-                    self.wake(usize::MAX);
+                    self.wake(&mut self.sink.state(), usize::MAX);
                     tokio::select! {
                         biased;
                         update = self.updates.recv() => update?,
@@ -112,7 +140,8 @@ impl Watches {
                     }
                 }
             };
-            let (id, output) = *update;
+            let (id, output, bytes) = *update;
+            self.release(bytes);
             let known = if matches!(output, WatchOutput::Compacted { .. }) { self.open.remove(&id) } else { self.open.contains(&id) };
             if known {
                 return Some((id, output));
@@ -120,11 +149,18 @@ impl Watches {
         }
     }
 
+    /// An update of this size has left the queue.
+    fn release(&self, bytes: usize) {
+        let mut state = self.sink.state();
+        state.bytes -= bytes;
+        let room = self.sink.room(&state);
+        self.wake(&mut state, room);
+    }
+
     /// Tells some of the watches that wait for room.
-    fn wake(&self, most: usize) {
-        let mut blocked = self.sink.blocked();
-        let most = most.min(blocked.len());
-        for id in blocked.drain(..most) {
+    fn wake(&self, state: &mut QueueState, most: usize) {
+        let most = most.min(state.blocked.len());
+        for id in state.blocked.drain(..most) {
             self.handle.control(Control::WatchReady(id));
         }
     }

@@ -138,3 +138,4 @@ pub use message::{Body, Message};
 pub use output::{Initial, Output, Persist, RaftConfig, Role, RoleChange, SnapshotMeta};
 pub use progress::{Progress, ProgressState};
 pub use read::CLOCK_DRIFT_PERCENT;
+pub(crate) use snapshot::LogBlock;

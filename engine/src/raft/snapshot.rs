@@ -4,9 +4,41 @@ use super::core::{RaftCore, State};
 use super::message::Body;
 use super::output::SnapshotMeta;
 use super::progress::ProgressState;
-use crate::types::{NodeId, Term, Time};
+use crate::types::{Entry, Index, NodeId, Term, Time};
+use serde::{Deserialize, Serialize};
+
+/// Committed entries that make one append.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogBlock {
+    /// The entry before them.
+    pub prev: Index,
+    pub prev_term: Term,
+    pub entries: Vec<Entry>,
+}
+
+impl LogBlock {
+    pub(crate) fn last(&self) -> Index {
+        self.entries.last().map_or(self.prev, |entry| entry.index)
+    }
+}
 
 impl RaftCore {
+    /// The entries that [`Self::compact`] would drop.
+    pub(crate) fn blocks_upto(&self, upto: Index) -> Vec<LogBlock> {
+        let after = |prev: Index| {
+            let entries = self.log.slice(prev.next(), upto, self.config.append_bytes_max);
+            Some(LogBlock { prev, prev_term: self.log.term_at(prev)?, entries }).filter(|block| !block.entries.is_empty())
+        };
+        std::iter::successors(after(self.log.base()), |block| after(block.last())).collect()
+    }
+
+    /// Sends compacted entries to a follower, if this node leads. The follower's answer counts like any other.
+    pub(crate) fn send_block(&mut self, to: NodeId, LogBlock { prev, prev_term, entries }: LogBlock) {
+        if self.peer(to).is_some() {
+            self.out.send(self.term, to, Body::Append { prev, prev_term, commit: self.log.commit(), entries });
+        }
+    }
+
     /// The stream to `to` has ended. `ok`: the follower has installed it. Otherwise it is tried again when
     /// the follower next answers a heartbeat.
     pub fn report_snapshot(&mut self, now: Time, to: NodeId, ok: bool) {

@@ -10,11 +10,18 @@ use brickraft_engine::kv::Store;
 use brickraft_engine::kv::auth::Grants;
 use brickraft_engine::kv::types::{Command, KvError};
 use brickraft_engine::member::MemberError;
+use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use pb::lease_server::Lease;
+use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Random ids tried; two in a row being taken does not happen by chance.
 const RANDOM_ID_TRIES: u32 = 4;
+/// Renewals that one stream may have in flight.
+const RENEWALS_MAX: usize = 128;
+/// Many streams together can fill the member's queue of requests for a moment. A renewal then waits so often, and so long each time.
+const BUSY_RETRIES: u32 = 250;
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 impl Caller {
     /// Grants a lease; `id` 0 picks one. Returns the id and the time granted, in seconds.
@@ -38,36 +45,43 @@ impl Caller {
         self.check_user().await?;
         // Whoever may not write a lease's keys may not keep them either.
         self.check_lease(id, Grants::write).await?;
-        match self.handle().lease_keep_alive(id).await {
-            Err(MemberError::Kv(KvError::LeaseNotFound)) => Ok(0),
-            other => Ok(other?),
+        let mut retries = 0..BUSY_RETRIES;
+        loop {
+            match self.handle().lease_keep_alive(id).await {
+                Err(MemberError::TooManyRequests) if retries.next().is_some() => tokio::time::sleep(BUSY_PAUSE).await,
+                Err(MemberError::Kv(KvError::LeaseNotFound)) => return Ok(0),
+                other => return Ok(other?),
+            }
         }
     }
 
+    async fn keep_alive(&self, id: i64) -> Answer {
+        // Taken before, so that it never claims a revision later than the renewal.
+        let header = Some(self.header_now());
+        Ok(pb::LeaseKeepAliveResponse { header, id, ttl: self.lease_renew(id).await? })
+    }
+
+    /// Renewals are pipelined, since each waits for a round trip between the members. The answers keep their order.
     async fn keep_alives(self, mut requests: Streaming<pb::LeaseKeepAliveRequest>, answers: Outlet<Answer>) {
         let end = self.stream_end(self.leader_required());
         tokio::pin!(end);
-        loop {
-            let request = tokio::select! {
-                request = requests.message() => request,
+        let (mut renewals, mut is_open) = (FuturesOrdered::new(), true);
+        while is_open || !renewals.is_empty() {
+            tokio::select! {
+                request = requests.message(), if is_open && renewals.len() < RENEWALS_MAX => match request {
+                    Ok(Some(request)) => renewals.push_back(self.keep_alive(request.id)),
+                    Ok(None) => is_open = false,
+                    // The client is gone; there is nobody to tell.
+                    Err(_) => return self.settings().metrics.stream_failed(StreamApi::LeaseKeepAlive),
+                },
+                Some(answer) = renewals.next() => {
+                    let failed = answer.is_err();
+                    answers.send(answer).await;
+                    if failed {
+                        return;
+                    }
+                }
                 e = &mut end => return answers.send(Err(e.into())).await,
-            };
-            let id = match request {
-                Ok(Some(pb::LeaseKeepAliveRequest { id })) => id,
-                Ok(None) => return,
-                // The client is gone; there is nobody to tell.
-                Err(_) => return self.settings().metrics.stream_failed(StreamApi::LeaseKeepAlive),
-            };
-            // Taken before, so that it never claims a revision later than the renewal.
-            let header = self.header_now();
-            let answer = match self.lease_renew(id).await {
-                Ok(ttl) => Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl }),
-                Err(e) => Err(e.into()),
-            };
-            let failed = answer.is_err();
-            answers.send(answer).await;
-            if failed {
-                return;
             }
         }
     }

@@ -178,6 +178,64 @@ fn watchers_go_on_over_a_restored_snapshot() {
     assert_eq!(drain(&mut hub, id), ["+a@2", "+a@3", "+a@4", "+a@5", "+a@6"]);
 }
 
+#[test]
+fn later_arrivals_starve_no_lagging_watcher() {
+    let store = memory();
+    let mut hub = WatchHub::new(WatchConfig { catch_up_events_max: 1, ..Default::default() }, &store);
+    for i in 2..=400 {
+        run_watched(&store, &mut hub, put(if i == 400 { "last" } else { "other" }, ""));
+    }
+    let first = hub.create(U, request("last", "", 200));
+    // It needs 13 reads of 16 changes, and gets every other one.
+    for round in 0..28 {
+        hub.create(U, request("idle", "", 2));
+        let near = hub.create(U, request("last", "", 400));
+        hub.catch_up(&store).unwrap();
+        if round % 4 == 3 {
+            hub.catch_up(&store).unwrap();
+            assert_eq!(drain(&mut hub, near), ["+last@400"], "a short lag ends within two reads");
+        }
+    }
+    assert_eq!(drain(&mut hub, first), ["+last@400"]);
+}
+
+#[test]
+fn a_watcher_catches_up_although_each_read_is_overtaken() {
+    let store = memory();
+    let mut hub = WatchHub::new(WatchConfig::default(), &store);
+    run_watched(&store, &mut hub, put("a", ""));
+    let id = hub.create(U, request("a", "", 2));
+    let page = hub.next_read().unwrap().run(&store).unwrap();
+    run_watched(&store, &mut hub, put("a", ""));
+    hub.feed(&store, page).unwrap();
+    assert_eq!(hub.counts(U).slow, 0);
+    assert_eq!(drain(&mut hub, id), ["+a@2", "+a@3"]);
+}
+
+#[test]
+fn stalled_watchers_share_one_limit_and_lose_nothing() {
+    let store = memory();
+    let mut hub = WatchHub::new(WatchConfig { queue_bytes_max: 10_000, ..Default::default() }, &store);
+    let keys = Vec::from_iter((0..200).map(|i| format!("k{i}")));
+    let stalled = Vec::from_iter(keys.iter().map(|key| hub.create(U, WatchRequest { prev_kv: false, ..request(key, "", 0) })));
+    // These share their events, which therefore count once.
+    let crowd = Vec::from_iter((0..500).map(|_| hub.create(U, request("shared", "", 0))));
+    run_watched(&store, &mut hub, put("shared", &"v".repeat(900)));
+    for key in keys.iter().cycle().take(1000) {
+        run_watched(&store, &mut hub, put(key, &"v".repeat(1000)));
+        assert!(hub.counts(U).pending_events <= crowd.len() + 320, "32 full queues hold 320 of these");
+    }
+    assert!(crowd.iter().all(|id| drain(&mut hub, *id) == ["+shared@2"]));
+    let mut got = vec![Vec::new(); keys.len()];
+    while hub.counts(U).slow + hub.counts(U).pending_events > 0 {
+        hub.catch_up(&store).unwrap();
+        got.iter_mut().zip(&stalled).for_each(|(got, id)| got.extend(drain(&mut hub, *id)));
+    }
+    for (i, (got, key)) in got.iter().zip(&keys).enumerate() {
+        assert_eq!(*got, Vec::from_iter((0..5).map(|round| format!("+{key}@{}", 3 + i + 200 * round))));
+    }
+}
+
 /// Random transactions, watchers created and polled at random: each gets exactly the history of its range,
 /// whole revisions at a time.
 #[test]
@@ -189,6 +247,7 @@ fn every_watcher_gets_its_history_exactly() {
         let mut hub = WatchHub::new(config, &store);
         let mut history: Vec<Event> = Vec::new();
         let mut watchers: Vec<(WatchId, WatchRequest, u64, Vec<Event>)> = Vec::new();
+        let mut page = None;
         for _ in 0..300 {
             let ops = (0..rng.random_range(1..4)).map(|i| {
                 let key = b(&format!("{}{}", ["a", "b", "c"][i], rng.random_range(0..5)));
@@ -207,14 +266,19 @@ fn every_watcher_gets_its_history_exactly() {
                 let start = if request.start_revision.0 == 0 { hub.seen(U).0 + 1 } else { request.start_revision.0 };
                 watchers.push((hub.create(U, request.clone()), request, start, Vec::new()));
             }
-            if rng.random_ratio(1, 3) {
-                hub.catch_up(&store).unwrap();
+            // As in a member, commands and new watchers come between a read and its page.
+            if rng.random_ratio(2, 3) {
+                match page.take() {
+                    Some(page) => hub.feed(&store, page).unwrap(),
+                    None => page = hub.next_read().map(|read| read.run(&store).unwrap()),
+                }
             }
             if !watchers.is_empty() && rng.random_ratio(1, 2) {
                 let at = rng.random_range(0..watchers.len());
                 poll_once(&mut hub, &mut watchers[at], rng.random_range(1..4));
             }
         }
+        page.into_iter().for_each(|page| hub.feed(&store, page).unwrap());
         for _ in 0..1000 {
             watchers.iter_mut().for_each(|w| poll_once(&mut hub, w, 3));
             hub.catch_up(&store).unwrap();

@@ -91,6 +91,8 @@ pub struct Cluster {
     next_request: u64,
     pub outcomes: BTreeMap<u64, Outcome>,
     pub config: MemberConfig,
+    /// The transfers of snapshots that have begun.
+    pub snapshots: BTreeSet<u64>,
     /// A digest of everything that happened.
     pub trace: u64,
 }
@@ -128,6 +130,7 @@ impl Cluster {
             next_request: 1,
             outcomes: BTreeMap::new(),
             config: MemberConfig { cluster_id, ..config() },
+            snapshots: BTreeSet::new(),
             trace: 0,
         };
         for id in founders.ids() {
@@ -292,6 +295,9 @@ impl Cluster {
     fn post(&mut self, from: NodeId, to: NodeId, msg: PeerMessage) {
         // What the other side sees went over a wire.
         let msg = PeerMessage::decode(&msg.encode().expect("encode")).expect("decode");
+        if let PeerMessage::Snapshot(chunk) = &msg {
+            self.snapshots.insert(chunk.transfer);
+        }
         if self.loss > 0.0 && self.rng.random_bool(self.loss) {
             return;
         }

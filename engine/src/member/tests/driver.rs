@@ -140,6 +140,31 @@ fn three_handles_over_channels() {
     }
 }
 
+#[tokio::test]
+async fn a_stream_is_bounded_in_bytes_and_its_watches_take_turns() {
+    let local = tokio::task::LocalSet::new();
+    let members = start(&local, 1);
+    let test = async {
+        let handle = &members[&wait_leader(&members, None).await].handle;
+        let (mut watches, of) = (handle.watches(), |key| WatchRequest { key: Bytes::from_static(key), ..WatchRequest::default() });
+        let busy = watches.create(Keyspace::User, of(b"busy")).await.expect("watch");
+        watches.create(Keyspace::User, of(b"quiet")).await.expect("watch");
+        for _ in 0..60 {
+            handle.propose(put("busy", &"v".repeat(100_000))).await.expect("put");
+        }
+        handle.propose(put("quiet", "v")).await.expect("put");
+        let mut before = 0;
+        while let Some((id, WatchOutput::Events { events, .. })) = watches.next().await
+            && id == busy
+        {
+            before += events.len();
+        }
+        assert!((20..=32).contains(&before), "the queue's 2 MiB, and one more update: {before}");
+        handle.stop().await;
+    };
+    local.run_until(tokio::time::timeout(Duration::from_secs(60), test)).await.expect("in time");
+}
+
 /// The driver has begun the watch, and its answer lies there when the client goes away.
 #[tokio::test]
 async fn a_watch_that_nobody_waits_for_any_more_is_cancelled() {

@@ -5,6 +5,7 @@ mod auth;
 mod chaos;
 mod cluster;
 mod driver;
+mod joining;
 mod leases;
 mod membership;
 mod rollback;

@@ -52,3 +52,15 @@ fn keep_alive_and_expiry() {
         }
     });
 }
+
+#[test]
+fn pipelined_renewals_are_all_answered_in_order() {
+    with_server(|s| async move {
+        let (short, long) = (s.grant(100).await, s.grant(200).await);
+        let expected = Vec::from_iter((1..=1000).map(|n| [(short, 100), (long, 200), (n, 0)][n as usize % 3]));
+        let requests = Vec::from_iter(expected.iter().map(|&(id, _)| pb::LeaseKeepAliveRequest { id }));
+        let answers = s.lease().lease_keep_alive(tokio_stream::iter(requests)).await.expect("keep alive").into_inner();
+        let answers: Vec<_> = answers.map(|answer| answer.map(|kept| (kept.id, kept.ttl)).expect("an answer")).collect().await;
+        assert_eq!(answers, expected);
+    });
+}
