@@ -1,13 +1,15 @@
 //! Opening the storage engine: a backend that knows its length, and errors that say what to do.
 
 use super::error::StoreError;
+use super::page_sums::PageSums;
 use crate::histogram::Histogram;
+use redb::backends::FileBackend;
 use redb::{BackendError, Database, DatabaseError, StorageBackend, StorageError};
 use std::io;
 use std::ops::Bound;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 /// Bytes that are written before they are synced, whoever asks for it or not. A checkpoint that left all of its hundred
@@ -21,6 +23,8 @@ pub(super) struct Figures {
     pub syncs: Histogram,
     /// Read transactions of the engine that are open.
     pub reads: AtomicU64,
+    /// The first page that has failed its verification.
+    pub damage: OnceLock<String>,
 }
 
 impl Figures {
@@ -43,14 +47,22 @@ pub(super) struct Engine {
     pub figures: Arc<Figures>,
 }
 
-/// Passes everything on, and keeps figures.
+/// Passes everything on, verifies pages, and keeps figures.
 #[derive(Debug)]
 struct Measured<B> {
     inner: B,
+    sums: Arc<PageSums>,
     len: Arc<AtomicU64>,
     figures: Arc<Figures>,
     /// Bytes written since the last sync.
     unsynced: AtomicU64,
+}
+
+impl<B: StorageBackend> Measured<B> {
+    fn sync_pages(&self) -> Result<(), BackendError> {
+        self.unsynced.store(0, Ordering::Relaxed);
+        Ok(self.figures.timed(|| Ok(self.inner.sync_data()?))?)
+    }
 }
 
 impl<B: StorageBackend> StorageBackend for Measured<B> {
@@ -61,7 +73,8 @@ impl<B: StorageBackend> StorageBackend for Measured<B> {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        self.inner.read(offset, out)
+        self.inner.read(offset, out)?;
+        self.sums.verify(offset, out)
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
@@ -71,14 +84,14 @@ impl<B: StorageBackend> StorageBackend for Measured<B> {
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
-        self.unsynced.store(0, Ordering::Relaxed);
-        Ok(self.figures.timed(|| Ok(self.inner.sync_data()?))?)
+        self.sync_pages().map(|()| self.sums.synced(&self.inner))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.inner.write(offset, data)?;
+        self.sums.written(offset, data)?;
         let before = self.unsynced.fetch_add(data.len() as u64, Ordering::Relaxed);
-        if before >= UNSYNCED_BYTES_MAX { self.sync_data() } else { Ok(()) }
+        if before >= UNSYNCED_BYTES_MAX { self.sync_pages() } else { Ok(()) }
     }
 
     fn close(&self) -> Result<(), BackendError> {
@@ -110,38 +123,47 @@ impl<B: StorageBackend> StorageBackend for Measured<B> {
     }
 }
 
-/// The engine on a backend, counting in `figures`.
+/// The engine on a backend, with another one for the checksums of its pages, counting in `figures`.
 pub(super) fn open_backend(
     backend: impl StorageBackend,
+    sums: Box<dyn StorageBackend>,
     path: &Path,
     cache_bytes: usize,
     figures: Arc<Figures>,
 ) -> Result<Engine, StoreError> {
     let len = Arc::<AtomicU64>::default();
-    let backend = Measured { inner: backend, len: Arc::clone(&len), figures: Arc::clone(&figures), unsynced: AtomicU64::new(0) };
-    // The engine trusts its pages once the header is accepted, and may panic on a file that something else
-    // altered. What is on the disk must never take the process down without a word.
+    let sums =
+        PageSums::open(sums, &backend, Arc::clone(&figures)).map_err(|e| open_failed(path, io::Error::from(e).to_string(), CHECK_DISK))?;
+    let (sums, unsynced) = (Arc::new(sums), AtomicU64::new(0));
+    let backend = Measured { inner: backend, sums: Arc::clone(&sums), len: Arc::clone(&len), figures: Arc::clone(&figures), unsynced };
+    // The engine may panic on a header that something else altered. What is on the disk must never take the process down without a word.
     let opened = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)
+        Database::builder().set_cache_size(cache_bytes).set_check_integrity_on_open(!sums.is_trusted()).create_with_backend(backend)
     }));
     match opened {
-        Ok(Ok(db)) => Ok(Engine { db, len, figures }),
+        Ok(Ok(db)) => {
+            sums.trust();
+            Ok(Engine { db, len, figures })
+        }
         Ok(Err(error)) => Err(open_error(path, &error)),
         Err(_) => Err(open_failed(path, "the storage engine cannot read the file".into(), REJOIN)),
     }
 }
 
+/// Where the checksums of a file's pages are saved.
+pub(super) fn sums_path(path: &Path) -> PathBuf {
+    path.with_added_extension("sums")
+}
+
+/// Opens or creates a file.
+pub(super) fn file_backend(path: &Path) -> Result<FileBackend, StoreError> {
+    let file = std::fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
+    file.map(FileBackend::new).map_err(|e| open_failed(path, e.to_string(), "check that the directory exists and is writable"))
+}
+
 /// The engine on a file.
 pub(super) fn open_file(path: &Path, cache_bytes: usize, figures: Arc<Figures>) -> Result<Engine, StoreError> {
-    let file = std::fs::OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(path)
-        .map_err(|e| open_failed(path, e.to_string(), "check that the directory exists and is writable"))?;
-    let backend = redb::backends::FileBackend::new(file);
-    open_backend(backend, path, cache_bytes, figures)
+    open_backend(file_backend(path)?, Box::new(file_backend(&sums_path(path))?), path, cache_bytes, figures)
 }
 
 /// Has a missing file made by `make` under another name, so that a crash in the midst of it leaves no half
@@ -169,7 +191,9 @@ pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     std::fs::File::open(parent)?.sync_all()
 }
 
-pub(super) const REJOIN: &str = "remove this member's data and let it join again (its peers have everything)";
+const CHECK_DISK: &str = "check the disk (space, permissions, kernel messages), then start again";
+pub(super) const REJOIN: &str =
+    "remove this member's data and let it join again if it has peers; otherwise restore a backup with `brickraft snapshot restore`";
 
 fn open_failed(path: &Path, cause: String, advice: &'static str) -> StoreError {
     StoreError::Open { path: path.to_owned(), cause, advice }
@@ -182,7 +206,7 @@ fn open_error(path: &Path, error: &DatabaseError) -> StoreError {
             open_failed(path, error.to_string(), "it was written by an older version: start that one, or join again")
         }
         DatabaseError::Storage(StorageError::Io(e)) if e.kind() != io::ErrorKind::InvalidData => {
-            open_failed(path, e.to_string(), "check the disk (space, permissions, kernel messages), then start again")
+            open_failed(path, e.to_string(), CHECK_DISK)
         }
         _ => open_failed(path, error.to_string(), REJOIN),
     }

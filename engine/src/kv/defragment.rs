@@ -3,7 +3,7 @@
 //! The engine reuses free pages but rarely gives them back. Reads and writes go on during the copy; only checkpoints wait. A crash
 //! leaves the old file or the new one, and both hold the same checkpoint.
 
-use super::backend::{Engine, open_file, sync_parent};
+use super::backend::{Engine, open_file, sums_path, sync_parent};
 use super::base::Base;
 use super::codec::{META, SNAPSHOT_TABLES};
 use super::error::StoreError;
@@ -43,10 +43,10 @@ impl StoreFile {
     }
 
     fn remove_copy(&self) -> Result<(), StoreError> {
-        match std::fs::remove_file(&self.copy) {
+        [&self.copy, &sums_path(&self.copy)].into_iter().try_for_each(|path| match std::fs::remove_file(path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(self.failed(&e)),
             _ => Ok(()),
-        }
+        })
     }
 
     /// Writes a durable copy of `old` and renames it over the store's file.
@@ -63,6 +63,8 @@ impl StoreFile {
         txn.set_quick_repair(true);
         txn.commit()?;
         let base = Base::open(&Arc::new(engine), &old.history, old.keyspaces.each_ref().map(|keyspace| keyspace.known.clone()))?;
+        // A crash in between only makes the next start verify the old file.
+        std::fs::rename(sums_path(&self.copy), sums_path(&self.path)).map_err(|e| self.failed(&e))?;
         std::fs::rename(&self.copy, &self.path).map_err(|e| self.failed(&e))?;
         Ok(base)
     }

@@ -15,7 +15,7 @@
 //! | `fold.rs` | the checkpoint |
 //! | `current.rs` | the file's living keys; `block.rs` + `runs.rs` its index of superseded versions; `history.rs` + `segments.rs` history beside it |
 //! | `store.rs` | the face: open, apply, checkpoint, reads; `tally.rs` counts them |
-//! | `codec.rs`, `backend.rs` | tables and records; opening redb |
+//! | `codec.rs`, `backend.rs` | tables and records; opening redb, and `page_sums.rs` verifies its pages |
 //! | `snapshot.rs`, `backup.rs` | the stream both ways; backup files |
 //! | `etcd/` | etcd's database format, both ways; `bulk.rs` + `sort.rs` build the tables from it |
 //! | `watch.rs`, `watcher.rs`, `lookup.rs` | the watch hub; for watchers that lag, `cursors.rs` their places and `events.rs` the history |
@@ -32,6 +32,7 @@
 //! - A revision is never split between two watch outputs. A watcher's queue is bounded; beyond it the watcher reads the
 //!   store.
 //! - A batch or checkpoint that fails half-way latches.
+//! - Every page and block that is read from the disk is verified.
 //!
 //! # Layers
 //!
@@ -165,6 +166,7 @@ mod lessor;
 mod lookup;
 mod order;
 mod overlay;
+mod page_sums;
 mod pages;
 mod pieces;
 mod read;

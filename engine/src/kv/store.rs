@@ -3,13 +3,14 @@
 use super::alarm::Alarms;
 use super::apply::{Wants, Writer, lease_keys};
 use super::auth::AuthState;
-use super::backend::{Engine, make_file, open_backend, open_file};
+use super::backend::{Engine, REJOIN, file_backend, make_file, open_backend, open_file};
 use super::backup::Refound;
 use super::base::{Base, read_account, read_state, read_state_of};
 use super::codec::{
     ALARMS, ATTACHED, AUTH, Def, FORMAT_VERSION, LEASES, MEMBERS, META, META_KEYS, META_STATE, PLAIN_TABLES, SNAPSHOT_TABLES, State,
     damaged, tables_of,
 };
+use super::compat::Backend;
 use super::current;
 use super::defragment::StoreFile;
 use super::error::{ReadError, StoreError};
@@ -26,6 +27,7 @@ use super::types::{Alarm, Applied, Command, Event, KeyValue, Keyspace, RangeRequ
 use crate::histogram::HistogramView;
 use crate::types::{Index, NodeId, Revision, Term};
 use bytes::Bytes;
+use redb::backends::InMemoryBackend;
 use redb::{ReadableTable as _, TableHandle as _, WriteTransaction};
 use std::collections::BTreeMap;
 use std::mem::ManuallyDrop;
@@ -276,22 +278,35 @@ fn count_keys(txn: &WriteTransaction) -> Result<u64, StoreError> {
 impl Store {
     /// Opens or makes the store in a file. `cache_bytes` bounds the memory that it uses.
     pub fn open(path: &Path, cache_bytes: usize) -> Result<Self, StoreError> {
-        let open = |path: &Path| open_file(path, cache_bytes, Arc::default());
-        make_file(path, |new| Self::with_engine(open(new)?, None, |_| Ok(Box::new(SegmentFiles::beside(new)))).map(drop))?;
-        Self::with_engine(open(path)?, Some(StoreFile::opened(path, cache_bytes)), |account| {
+        make_file(path, |new| {
+            let engine = open_backend(file_backend(new)?, Box::new(InMemoryBackend::new()), new, cache_bytes, Arc::default())?;
+            Self::with_engine(engine, None, |_| Ok(Box::new(SegmentFiles::beside(new)))).map(drop)
+        })?;
+        Self::with_engine(open_file(path, cache_bytes, Arc::default())?, Some(StoreFile::opened(path, cache_bytes)), |account| {
             let files = SegmentFiles::beside(path);
             files.recover(account.end, &account.live)?;
             Ok(Box::new(files))
         })
     }
 
-    /// The same on other storage, such as simulated disks: one for the tables, one for history.
+    /// The same on other storage, such as simulated disks: one for the tables, one for history. It verifies all tables first.
     pub fn with_backend(
         tables: impl redb4::StorageBackend,
         history: impl redb4::StorageBackend,
         cache_bytes: usize,
     ) -> Result<Self, StoreError> {
-        let engine = open_backend(super::compat::Backend(tables), Path::new("(given storage)"), cache_bytes, Arc::default())?;
+        Self::with_backends(tables, redb4::backends::InMemoryBackend::new(), history, cache_bytes)
+    }
+
+    /// The same, with a further file for the checksums of the tables' pages, as [`Self::open`] has.
+    pub fn with_backends(
+        tables: impl redb4::StorageBackend,
+        checksums: impl redb4::StorageBackend,
+        history: impl redb4::StorageBackend,
+        cache_bytes: usize,
+    ) -> Result<Self, StoreError> {
+        let engine =
+            open_backend(Backend(tables), Box::new(Backend(checksums)), Path::new("(given storage)"), cache_bytes, Arc::default())?;
         Self::with_engine(engine, None, |_| Ok(Box::new(OneFile(history))))
     }
 
@@ -323,6 +338,11 @@ impl Store {
             broken: AtomicBool::new(false),
         };
         Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// What is damaged and what to do, once a read has met a damaged page. The store is then of no further use.
+    pub(crate) fn damage(&self) -> Option<String> {
+        self.inner.history.figures.damage.get().map(|what| format!("the store is damaged: {what}; {REJOIN}"))
     }
 
     /// The last applied entry. Survives a crash only as of the last [`Self::checkpoint`].

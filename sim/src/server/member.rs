@@ -42,7 +42,7 @@ pub enum Speed {
 /// A member's log and store.
 pub struct DataDir {
     log: SimDisk,
-    store: [StoreFile; 2],
+    store: [StoreFile; 3],
 }
 
 impl DataDir {
@@ -91,8 +91,8 @@ pub fn open(
     peers: &BTreeMap<NodeId, Host>,
     (dir, speed): (&DataDir, Rc<Cell<Speed>>),
 ) -> (MemberHandle, impl Future<Output = Result<(), DriverError>> + use<>) {
-    let (clock, log, [tables, history]) = (Clock::start(), dir.log.clone(), dir.store.clone());
-    let store = Arc::new(Store::with_backend(tables, history, 1 << 20).expect("the store opens after every fault"));
+    let (clock, log, [tables, checksums, history]) = (Clock::start(), dir.log.clone(), dir.store.clone());
+    let store = Arc::new(Store::with_backends(tables, checksums, history, 1 << 20).expect("the store opens after every fault"));
     log.set_manual(false);
     let core = MemberCore::open(config(id, peers.len()), start, log.open(), store.clone(), clock.now(), brickraft_driver::random());
     let core = core.expect("the member opens after every fault");

@@ -9,13 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 /// The files of a disk.
 pub(super) const TABLES: usize = 0;
 pub(super) const HISTORY: usize = 1;
+pub(super) const CHECKSUMS: usize = 2;
 
 /// What is written, and what a power cut leaves of it.
 #[derive(Debug, Default)]
 pub(super) struct Disk {
-    pub(super) volatile: [Vec<u8>; 2],
-    durable: [Vec<u8>; 2],
+    pub(super) volatile: [Vec<u8>; 3],
+    durable: [Vec<u8>; 3],
     syncs: usize,
+    pub(super) bytes_read: usize,
     /// After so many syncs, later ones only pretend: as if the power went before them.
     syncs_max: Option<usize>,
     /// After so many writes, the next fails.
@@ -42,7 +44,8 @@ impl StorageBackend for LossyFile {
         Ok(self.0.lock().volatile[self.1].len() as u64)
     }
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let disk = self.0.lock();
+        let mut disk = self.0.lock();
+        disk.bytes_read += out.len();
         let from = offset as usize;
         let bytes = disk.volatile[self.1].get(from..from + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
         out.copy_from_slice(bytes);
@@ -82,15 +85,15 @@ impl Disk {
         }
     }
 
-    fn of(files: [Vec<u8>; 2]) -> LossyDisk {
+    pub(super) fn of(files: [Vec<u8>; 3]) -> LossyDisk {
         LossyDisk(Arc::new(Mutex::new(Self { volatile: files.clone(), durable: files, ..Self::default() })))
     }
 }
 
 /// A disk on which `ops` were under way when the power went: of each file all up to its last sync are there, of those after
 /// it the ones that `survives` picks.
-fn cut_short(before: &[Vec<u8>; 2], ops: &[(usize, Op)], mut survives: impl FnMut() -> bool) -> LossyDisk {
-    let synced = [TABLES, HISTORY].map(|f| ops.iter().rposition(|(file, op)| *file == f && matches!(op, Op::Sync)));
+fn cut_short(before: &[Vec<u8>; 3], ops: &[(usize, Op)], mut survives: impl FnMut() -> bool) -> LossyDisk {
+    let synced = [TABLES, HISTORY, CHECKSUMS].map(|f| ops.iter().rposition(|(file, op)| *file == f && matches!(op, Op::Sync)));
     let mut files = before.clone();
     for (i, (file, op)) in ops.iter().enumerate() {
         if synced[*file].is_none_or(|last| i > last) && !survives() {
@@ -116,7 +119,11 @@ impl LossyDisk {
     }
 
     pub(super) fn open(&self) -> Store {
-        Store::with_backend(self.file(TABLES), self.file(HISTORY), 1 << 20).unwrap()
+        self.try_open().unwrap()
+    }
+
+    pub(super) fn try_open(&self) -> Result<Store, StoreError> {
+        Store::with_backends(self.file(TABLES), self.file(CHECKSUMS), self.file(HISTORY), 1 << 20)
     }
 
     pub(super) fn file(&self, file: usize) -> LossyFile {
@@ -244,7 +251,7 @@ fn power_cut_at_every_write_of_a_fold() {
     assert_eq!(store.checkpoint().unwrap(), Index(120));
     let ops = disk.lock().record.take().unwrap();
     assert!(
-        [TABLES, HISTORY].iter().all(|f| ops.iter().any(|(file, op)| file == f && matches!(op, Op::Sync))) && ops.len() > 10,
+        [TABLES, HISTORY, CHECKSUMS].iter().all(|f| ops.iter().any(|(file, op)| file == f && matches!(op, Op::Sync))) && ops.len() > 10,
         "{} operations",
         ops.len()
     );

@@ -6,6 +6,7 @@ mod defragment;
 mod history;
 mod layers;
 mod model;
+mod rot;
 mod semantics;
 mod snapshot;
 mod watch;

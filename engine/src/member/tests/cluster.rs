@@ -58,8 +58,8 @@ impl Backend {
 
 pub struct Node {
     pub disk: SimDisk,
-    /// The store's tables, and its history.
-    backends: [Backend; 2],
+    /// The store's tables, their checksums, and its history.
+    backends: [Backend; 3],
     start: Start,
     pub core: Option<MemberCore<SimIo>>,
     disk_at: Option<Time>,
@@ -175,8 +175,8 @@ impl Cluster {
         let node = self.nodes.get_mut(&id).unwrap();
         assert!(node.core.is_none(), "runs already");
         node.disk.set_manual(false);
-        let [tables, history] = node.backends.clone();
-        let store = Arc::new(Store::with_backend(tables, history, 4 << 20).expect("open the store"));
+        let [tables, checksums, history] = node.backends.clone();
+        let store = Arc::new(Store::with_backends(tables, checksums, history, 4 << 20).expect("open the store"));
         let mut core = MemberCore::open(config, node.start.clone(), node.disk.open(), store, self.now, seed).expect("open the member");
         node.disk.set_manual(true);
         core.offload_tasks();
@@ -199,7 +199,7 @@ impl Cluster {
     }
 
     /// A copy of the disks of a member that does not run.
-    pub fn back_up(&self, id: NodeId) -> (SimDisk, [Backend; 2]) {
+    pub fn back_up(&self, id: NodeId) -> (SimDisk, [Backend; 3]) {
         let node = &self.nodes[&id];
         let copy = SimDisk::new(1);
         let (mut from, mut to) = (node.disk.open(), copy.open());
@@ -214,7 +214,7 @@ impl Cluster {
     }
 
     /// Starts a member on what [`Self::back_up`] gave.
-    pub fn start_from(&mut self, id: NodeId, backup: (SimDisk, [Backend; 2])) {
+    pub fn start_from(&mut self, id: NodeId, backup: (SimDisk, [Backend; 3])) {
         let node = self.nodes.get_mut(&id).unwrap();
         (node.disk, node.backends) = backup;
         self.start(id);
