@@ -3,6 +3,7 @@
 mod as_etcd;
 mod auth;
 mod commands;
+mod damage;
 mod failures;
 mod membership;
 mod metrics;
