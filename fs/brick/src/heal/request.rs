@@ -30,6 +30,15 @@ impl Request<'_> {
         }
     }
 
+    /// The file in which it repairs data. That can fill or make holes, and so change what the file is charged.
+    pub fn patched_file(&self) -> Option<Gfid> {
+        match self {
+            Self::Blocks(gfid, BlockCall::Fix(Fix::Patch(patches))) if patches.iter().any(|patch| patch.data.is_some()) => Some(*gfid),
+            Self::Repair(RepairCall { gfid, .. }) => Some(*gfid),
+            _ => None,
+        }
+    }
+
     /// The file whose data or size it changes.
     pub fn rewritten_file(&self) -> Option<Gfid> {
         match *self {

@@ -47,8 +47,14 @@ pub struct LocalCopy {
 impl LocalCopy {
     /// Executes a call of the primary's heal on another brick.
     pub fn serve_heal_call(&mut self, cx: &mut Cx, role: &RoleState, call: &HealCall) -> HealResult {
-        if let Request::Blocks(gfid, block_call) = Request::decode(call) {
-            // A wrong size may have been counted. Other repairs of blocks restore what was counted.
+        let request = Request::decode(call);
+        if let Some(gfid) = request.patched_file() {
+            let result = self.integrity.execute_heal_call(cx, call);
+            self.accounts.follow_patch(cx, gfid, false);
+            return result;
+        }
+        if let Request::Blocks(gfid, block_call) = request {
+            // A wrong size may have been counted.
             self.accounts.recount(matches!(block_call, BlockCall::Fix(Fix::Resize(_))).then(|| gfid.bucket()));
             return self.integrity.execute_heal_call(cx, call);
         }

@@ -34,6 +34,8 @@ pub struct Heals {
     /// A session has more local work, so the timer should fire soon.
     pub has_more: bool,
     changed_disk: bool,
+    /// The files on this disk in which a repair has written since the accounts were last told.
+    pub patched: BTreeSet<Gfid>,
     /// This brick's files that a joining brick's copy has repaired. The bricks that were in sync already have the earlier content.
     pub rewritten: BTreeSet<Gfid>,
     /// The last objects that joining bricks were told to create. They include those of all unanswered calls.
@@ -128,6 +130,7 @@ impl<W: Work + ?Sized> HealSession<W> {
             }
             let request = Request::decode(call);
             heals.changed_disk |= request.changes_content();
+            heals.patched.extend(request.patched_file());
             heals.rewritten.extend(request.rewritten_file().filter(|_| self.attempt != 0 && cx.group.in_sync.len() > 1));
             Some(local.integrity.execute_heal_call(cx, call))
         });

@@ -93,6 +93,13 @@ impl Accounts {
         result
     }
 
+    /// A repair has written into a file, which may have been counted with its damage. A file without an entry was counted as dense.
+    /// `is_changing`: changes to it are in flight. Their estimates are dropped here, so their results have to be measured.
+    pub fn follow_patch(&mut self, cx: &mut Cx, gfid: Gfid, is_changing: bool) {
+        self.refresh_known(cx, [gfid]);
+        self.entries.entry(gfid).and_modify(|entry| entry.is_dense &= !is_changing);
+    }
+
     fn limit_unnamed(&mut self, healed: Vec<Gfid>) {
         for gfid in healed {
             if self.entries.get(&gfid).is_some_and(|entry| entry.is_unlinked) {

@@ -178,6 +178,9 @@ impl Primary {
         if self.scrubs.step(cx, local, &mut self.pipeline.heals, is_drained, &self.repairs) {
             moved |= self.scrubs.next_stage(cx, &mut self.pipeline, &mut self.repairs, &mut self.checkpoints);
         }
+        for gfid in std::mem::take(&mut self.pipeline.heals.patched) {
+            self.guards.accounts.follow_patch(cx, gfid, self.pipeline.is_changing(gfid));
+        }
         if self.pipeline.heals.take_changed_disk() | cx.store.seals().is_some_and(|seals| seals.take_restored()) {
             cx.invalidate_gate();
             self.observe(cx, Event::Healed);
