@@ -148,6 +148,23 @@ fn a_repaired_file_is_not_charged_twice() {
 }
 
 #[test]
+fn a_block_that_was_counted_as_a_hole_is_charged_after_its_repair() {
+    for is_primary in [true, false] {
+        let (mut w, gfid) = (filled(2), file(2, 1));
+        let brick = if is_primary { w.config.primary } else { w.config.primary % 3 + 1 };
+        w.run_for(timing().checkpoint * 3);
+        core(&mut w, brick).store().heal_punch(gfid, 1 << 16, 4096).unwrap();
+        core(&mut w, brick).parts.accounts().recount([gfid.bucket()]);
+        count(&mut w, usize::MAX);
+        assert_eq!(core(&mut w, brick).cx.attr(gfid).unwrap().blocks, 0);
+        w.give(w.config.primary, ReplicaEvent::Admin { id: 1, request: AdminRequest::HealFull });
+        w.run_until("the repair", ms(60_000), |w| core(w, brick).cx.attr(gfid).unwrap().blocks > 0);
+        w.settle();
+        assert_accounts(&mut w);
+    }
+}
+
+#[test]
 fn of_the_block_calls_only_a_resize_causes_a_count() {
     let mut w = filled(2);
     let brick = w.config.primary % 3 + 1;
