@@ -10,6 +10,9 @@ use brickraft_volume::apply::WHOLE_VOLUME;
 pub use brickraft_volume::apply::{Difference, Progress};
 use serde::{Deserialize, Serialize};
 
+/// Begins the name of a restore's [safety snapshot](Job::safety).
+pub const SAFETY_PREFIX: &str = "before-restore-";
+
 /// What a job does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -109,7 +112,7 @@ impl Job {
             dir: Gfid::ROOT,
             project: ProjectId::ROOT,
             stops_volume: false,
-            safety: (kind == JobKind::Restore).then(|| format!("before-restore-{:012x}", id >> 80)),
+            safety: (kind == JobKind::Restore).then(|| format!("{SAFETY_PREFIX}{:012x}", id >> 80)),
             state: JobState::Running,
             progress: Progress::default(),
             error: None,

@@ -1,8 +1,8 @@
 //! What follows from the [claims](brickraft_volume::apply::claims) of appliers on a volume.
 
 use crate::records::{ClusterView, VolumeRecord};
-use crate::snapshot::SnapshotRecord;
-use crate::snapshot_job::{Job, JobKind, JobState};
+use crate::snapshot::{Origin, SnapshotRecord};
+use crate::snapshot_job::{Job, JobKind, JobState, SAFETY_PREFIX};
 use anyhow::{Result, bail, ensure};
 use brickraft_server::Applying;
 use brickraft_vocabulary::project::ProjectId;
@@ -47,6 +47,13 @@ pub fn check_snapshot(view: &ClusterView, volume: &VolumeRecord, snapshot: &Snap
             bail!("{job} is running; try again when it has ended (brickraft volume snapshot jobs {} --wait)", job.target);
         }
     }
+    Ok(())
+}
+
+/// Refuses the safety snapshot of a restore that has ended: its request can outlive a cancellation.
+pub fn check_is_wanted(view: &ClusterView, volume: &VolumeRecord, SnapshotRecord { name, origin, .. }: &SnapshotRecord) -> Result<()> {
+    let is_safety = *origin == Origin::Restore && name.starts_with(SAFETY_PREFIX);
+    ensure!(!is_safety || restores(view, volume).any(|job| job.safety.as_ref() == Some(name)), "the restore that needed {name} has ended");
     Ok(())
 }
 

@@ -7,7 +7,11 @@ use super::groups::{Groups, Primary, primaries};
 use super::records::{self, current_view, in_state, put};
 use super::space::Space;
 use super::{plan, reconcile};
-use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER, Progress, TRIES_MAX, Worker, claims::is_receiving, started, unchanged};
+use crate::node::context::{
+    Context, PEER_ALIVE, PEER_ANSWER, Progress, TRIES_MAX, Worker,
+    claims::{check_is_wanted, is_receiving},
+    started, unchanged,
+};
 use crate::node::context::{Service, Subject, check_not_replica};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::protocol::ANSWER_TIMEOUT;
@@ -309,6 +313,7 @@ impl VolumeTask {
             let (mut expect, mut changes) = (vec![unchanged(&view, &volume_key(&self.name))], Vec::new());
             for record in batch {
                 ensure!(snapshots.get(record.cut) == Some(record), "another server has become the leader; try again");
+                check_is_wanted(&view, volume, record)?;
                 let needed = plan::projects(&view, volume, record)?;
                 let is_covered = needed.iter().all(|project| record.projects.binary_search(project).is_ok());
                 ensure!(is_covered, "a directory in {} got a quota or a snapshot meanwhile; try again", record.path);

@@ -1,7 +1,7 @@
 //! Decides whether a snapshot may be taken, and what it covers.
 
 use super::records::new_id;
-use crate::node::context::claims::check_snapshot;
+use crate::node::context::claims::{check_is_wanted, check_snapshot};
 use crate::node::context::failure::Permanent;
 use crate::node::context::{clock_s, started};
 use crate::node::controllers::walks::Slot;
@@ -85,6 +85,7 @@ pub fn record(view: &ClusterView, volume: &VolumeRecord, batch: &[SnapshotRecord
     let in_scope = others().filter(|other| other.dir == record.dir && !other.origin.is_internal()).count();
     ensure!(new.origin.is_internal() || in_scope < limit, "{name}{scope} has reached the limit of {limit} snapshots; {advice}");
     check_snapshot(view, volume, &record)?;
+    check_is_wanted(view, volume, &record)?;
     record.projects = projects(view, volume, &record)?;
     Ok(record)
 }
