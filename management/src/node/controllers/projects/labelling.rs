@@ -135,6 +135,12 @@ async fn run_job(Labeller { cx, records, checked }: &Labeller, job: Job, id: &st
             if !volume.options().has_quotas() && cx.cluster.view().projects_of(id).iter().all(|(_, other)| other.phase != Phase::Ready) {
                 task::sleep(ALONE).await;
             }
+            // It may have been dissolving. A leg that began then could remove a label after this walk has verified it.
+            let legs = records.dissolving_legs(id);
+            if legs.try_write().is_err() {
+                tracing::debug!(volume = volume.name, "labelling waits for an earlier leg");
+                drop(legs.write().await);
+            }
             end_phase(cx, records, volume, project, Phase::Labelling).await
         }
         Job::Dissolve(project) => end_phase(cx, records, volume, project, Phase::Dissolving).await,
@@ -156,21 +162,35 @@ struct Position {
     renamed: Vec<(ProjectId, String)>,
 }
 
+/// Whether one of these projects, which were dissolving, is needed again.
+fn is_any_revived(projects: &Projects, dissolving: &[ProjectId]) -> bool {
+    dissolving.iter().any(|id| projects.get(*id).is_some_and(|project| project.phase != Phase::Dissolving))
+}
+
 /// Walks a project's tree until all labels are right. Returns the paths of the projects below it; after a restart, only the new paths are
 /// complete.
 async fn walk(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord, top: ProjectId) -> Result<BTreeMap<ProjectId, String>> {
     let slot = Slot::of_labels(&cx.cluster.view(), volume, top);
     let mut position: Position = slot.load(&cx.cluster.view());
-    loop {
+    'pass: loop {
         let projects = cx.cluster.view().projects_of(&volume.id);
+        let dissolving = Vec::from_iter(projects.unsettled().filter(|(_, it)| it.phase == Phase::Dissolving).map(|(id, _)| id));
         (projects.resolve(top) == top).then_some(()).context("the project is gone")?;
         let (mut labelling, mut paths) = (Labelling::new(top, position.cursor.clone()), BTreeMap::from_iter(position.renamed.clone()));
         loop {
+            let guard = if dissolving.is_empty() { None } else { Some(records.dissolving_legs(&volume.id).read_owned().await) };
+            if is_any_revived(&cx.cluster.view().projects_of(&volume.id), &dissolving) {
+                position = Position::default();
+                continue 'pass;
+            }
             let known = projects.clone();
             let walked;
             (walked, labelling) = records
                 .sessions
-                .with_client(cx, volume, move |client, go_on| client.relabel_leg(&known, &mut labelling, go_on).map(|leg| (leg, labelling)))
+                .with_client(cx, volume, move |client, go_on| {
+                    let _guard = guard;
+                    client.relabel_leg(&known, &mut labelling, go_on).map(|leg| (leg, labelling))
+                })
                 .await??;
             // Until a nested project knows its new parent, its usage is missing there.
             let adopt = |all: &Projects, id, parent| Some((id, Some(Project { parent, ..all.get(id)?.clone() })));

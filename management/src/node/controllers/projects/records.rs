@@ -15,7 +15,9 @@ use brickraft_volume::path_error;
 use futures_util::future::join_all;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::RwLock;
 
 /// How long a request waits for labels, or for this server's view to show a change.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -108,9 +110,16 @@ pub struct ProjectRecords {
     editing: tokio::sync::Mutex<()>,
     /// By volume ID and path: when a directory was prepared for a confinement that has not been set yet.
     pinned: RefCell<BTreeMap<(String, String), Instant>>,
+    /// By volume ID: see [`Self::dissolving_legs`].
+    dissolving_legs: RefCell<BTreeMap<String, Arc<RwLock<()>>>>,
 }
 
 impl ProjectRecords {
+    /// Each leg of a walk that may remove the labels of dissolving projects holds this for reading, until its thread has ended.
+    pub fn dissolving_legs(&self, volume_id: &str) -> Arc<RwLock<()>> {
+        self.dissolving_legs.borrow_mut().entry(volume_id.to_owned()).or_default().clone()
+    }
+
     /// Keeps the project of a directory from being dissolved until a client is confined to it, or it has a snapshot.
     pub fn pin(&self, volume_id: &str, path: &str) {
         self.pinned.borrow_mut().insert((volume_id.to_owned(), path.to_owned()), now());
