@@ -103,7 +103,10 @@ fn absent_mount(mount: &Mount, plan: &Plan, uses_lock: bool, cut_off: impl FnOnc
             Change::Replace => format!("{name}.late"),
             _ => continue,
         };
-        require!(mount.unlink(dir, &disputed) == Err(Errno::EIO), "{disputed} could be removed although its {change:?} was put aside");
+        let removal = mount.unlink(dir, &disputed);
+        // The creation of the temporary file may have been put aside too.
+        let is_refused = removal == Err(Errno::EIO) || (*change == Change::Replace && removal == Err(Errno::ENOENT));
+        require!(is_refused, "{disputed} could be removed although its {change:?} was put aside");
     }
     bystander.inspect(|bystander| bystander.client.close());
     Ok((deferred, is_clean && synced == Some(Ok(()))))
