@@ -117,6 +117,8 @@ struct Entry {
     /// `None`: another primary has accepted it.
     session: Option<u64>,
     since: Duration,
+    /// See [`IntentTable::note_undo`].
+    is_undone: bool,
 }
 
 /// See the module's text. `look` answers a query from the primary's disk; times count from any fixed moment.
@@ -147,7 +149,7 @@ impl IntentTable {
                     Ok(_) | Err(Errno::ENOENT | Errno::EINVAL) => None,
                     Err(e) => return Err(e),
                 };
-                table.insert(gfid, Entry { intent, session: None, since: now });
+                table.insert(gfid, Entry { intent, session: None, since: now, is_undone: false });
             }
             match entries.last() {
                 Some(last) if !end => cookie = last.cookie,
@@ -209,7 +211,13 @@ impl IntentTable {
         if own != 0 && changes_names && self.holders(Guard::Token(own)).next().is_none() {
             return Err(Refusal::Fail(Errno::ESTALE));
         }
+        let is_undone = || self.holders(Guard::Token(own)).any(|gfid| self.entries.get(&gfid).is_some_and(|entry| entry.is_undone));
         match fop {
+            Fop::Create { parent: Gfid::FAR, .. } | Fop::MkDir { parent: Gfid::FAR, .. } | Fop::Link { parent: Gfid::FAR, .. }
+                if is_undone() =>
+            {
+                Err(Refusal::Fail(Errno::ESTALE))
+            }
             Fop::Symlink { parent: Gfid::INTENTS, name, gfid, .. } => {
                 let intent = Intent::recorded_by(fop).filter(|_| *name == intent_name(*gfid, false)).ok_or(Refusal::Fail(Errno::EINVAL))?;
                 if self.conflicts(&intent, session) {
@@ -252,6 +260,17 @@ impl IntentTable {
         self.entries.len() >= INTENTS_MAX || self.is_held(wanted, token(intent.gfid))
     }
 
+    /// Takes note of an operation that has passed [`Self::check`]. If it undoes a creation, that creation is refused from now on: its
+    /// request may still be waiting here, and would leave an object without a name.
+    pub fn note_undo(&mut self, fop: &Fop, fence: u64) {
+        if matches!(fop, Fop::Unlink { parent: Gfid::FAR, .. } | Fop::RmDir { parent: Gfid::FAR, .. }) {
+            let gfid = self.holders(Guard::Token(fence)).next();
+            if let Some(entry) = gfid.and_then(|gfid| self.entries.get_mut(&gfid)) {
+                entry.is_undone |= matches!(entry.intent, Some(Intent { part: Part::Create(_), .. }));
+            }
+        }
+    }
+
     /// Takes note of a change that was applied for `session`; `None`: it is not the mount whose operation this is.
     pub fn note(&mut self, fop: &Fop, session: Option<u64>, now: Duration) {
         let Some((gfid, done)) = fop.names().find(|(parent, _)| *parent == Gfid::INTENTS).and_then(|(_, name)| parse_intent_name(name))
@@ -259,10 +278,12 @@ impl IntentTable {
             return;
         };
         match fop {
-            Fop::Symlink { .. } => self.insert(gfid, Entry { intent: Intent::recorded_by(fop).filter(|_| !done), session, since: now }),
+            Fop::Symlink { .. } => {
+                self.insert(gfid, Entry { intent: Intent::recorded_by(fop).filter(|_| !done), session, since: now, is_undone: false })
+            }
             Fop::Rename { .. } => {
                 let before = self.remove(gfid).map_or((None, now), |entry| (entry.session, entry.since));
-                self.insert(gfid, Entry { intent: None, session: before.0, since: before.1 });
+                self.insert(gfid, Entry { intent: None, session: before.0, since: before.1, is_undone: false });
             }
             _ => drop(self.remove(gfid)),
         }
@@ -294,7 +315,7 @@ impl IntentTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::intent::{Holder, Transaction};
+    use crate::intent::{Holder, Link, Transaction};
 
     const DIR: Gfid = Gfid([1; 16]);
     const REPLACED: Gfid = Gfid([2; 16]);
@@ -323,6 +344,21 @@ mod tests {
         assert_eq!(check(&table, &abort, 0), Err(Refusal::Fail(Errno::EEXIST)), "its pointer exists");
         table.note(&abort, Some(1), Duration::ZERO);
         assert_eq!((check(&table, &remove, 0), check(&table, &remove, token(intent.gfid))), (Ok(()), Err(Refusal::Fail(Errno::ESTALE))));
+    }
+
+    #[test]
+    fn a_creation_that_arrives_after_its_undo_is_refused() {
+        let [gfid, pointer] = [1, 0x80].map(|index| Transaction([7; 13]).gfid(REPLACED.bucket(), index));
+        let link = Link { parent: DIR, name: "f".into(), object: REPLACED, kind: FileKind::File };
+        let (name, mut table) = (link.far_name(pointer), IntentTable::default());
+        table.note(&Intent { gfid, pointer, part: Part::Create(link) }.record(), Some(1), Duration::ZERO);
+        let create = Fop::Create { parent: Gfid::FAR, name: name.clone(), gfid: REPLACED, mode: 0, uid: 0, gid: 0, open: false };
+        let undo = Fop::Unlink { parent: Gfid::FAR, name };
+        let check = |table: &IntentTable| [&create, &undo].map(|fop| table.check(fop, 1, token(gfid), |_| Err(Errno::ENOENT)));
+        table.note_undo(&undo, UNCACHED);
+        assert_eq!(check(&table), [Ok(()), Ok(())]);
+        table.note_undo(&undo, token(gfid));
+        assert_eq!(check(&table), [Err(Refusal::Fail(Errno::ESTALE)), Ok(())]);
     }
 
     #[test]
