@@ -14,6 +14,9 @@ use brickraft_vocabulary::intent::{Intent, Link, Part, UNCACHED, intent_name, pr
 use brickraft_vocabulary::translator::Translator;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Within this module: the group does not have the intent whose token a step has named.
+const NO_INTENT: Errno = Errno(i32::MAX - 2);
+
 /// What must be durable before an applied intent can go: a query to another group, and whether it finds something.
 struct Evidence {
     of: Gfid,
@@ -155,7 +158,11 @@ impl<V: Translator> Transactions<V> {
         let (mut orphan, mut named) = (None, None);
         match &intent.part {
             Part::Permit(_) | Part::Lock(_) => {}
-            Part::Create(link) if !self.is_named(caller, intent.pointer)? => orphan = self.undo_creation(caller, intent, link)?,
+            Part::Create(link) if !self.is_named(caller, intent.pointer)? => match self.undo_creation(caller, intent, link) {
+                // There is no intent. A request that timed out may still record it, and then a server needs it for the undo.
+                Err(NO_INTENT) => return Ok(()),
+                undone => orphan = undone?,
+            },
             Part::Create(link) => named = Some(link),
             Part::Remove(link) if link.kind == FileKind::Dir => orphan = self.finish_rmdir(caller, intent, link, stage)?,
             Part::Remove(link) => self.finish_unlink(caller, intent, link)?,
@@ -198,7 +205,8 @@ impl<V: Translator> Transactions<V> {
         let (parent, name, own) = (Gfid::FAR, link.far_name(intent.pointer), token(intent.gfid));
         let remove = if link.kind == FileKind::Dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } };
         match self.router.send(caller, link.object, (remove, own)) {
-            Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => Ok(None),
+            Ok(_) | Err(Errno::ENOENT) => Ok(None),
+            Err(Errno::ESTALE) => Err(NO_INTENT),
             Err(Errno::ENOTEMPTY) => self.restore_name(caller, intent, link),
             Err(e) => Err(e),
         }
