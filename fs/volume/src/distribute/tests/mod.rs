@@ -7,5 +7,6 @@ pub(crate) mod model;
 mod races;
 mod relabel;
 mod requests;
+mod timeouts;
 pub(crate) mod tree;
 mod wide;

@@ -14,9 +14,6 @@ use brickraft_vocabulary::intent::{Intent, Link, Part, UNCACHED, intent_name, pr
 use brickraft_vocabulary::translator::Translator;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Within this module: the group does not have the intent whose token a step has named.
-const NO_INTENT: Errno = Errno(i32::MAX - 2);
-
 /// What must be durable before an applied intent can go: a query to another group, and whether it finds something.
 struct Evidence {
     of: Gfid,
@@ -158,12 +155,16 @@ impl<V: Translator> Transactions<V> {
         let (mut orphan, mut named) = (None, None);
         match &intent.part {
             Part::Permit(_) | Part::Lock(_) => {}
-            Part::Create(link) if !self.is_named(caller, intent.pointer)? => match self.undo_creation(caller, intent, link) {
-                // There is no intent. A request that timed out may still record it, and then a server needs it for the undo.
-                Err(NO_INTENT) => return Ok(()),
-                undone => orphan = undone?,
-            },
-            Part::Create(link) => named = Some(link),
+            Part::Create(link) => {
+                // A request that timed out may still record the intent and its permit. What is found below says nothing about it, so
+                // a server has to resolve it then.
+                let is_recorded = self.router.exists(caller, intent.gfid)?;
+                match self.is_named(caller, intent.pointer)? {
+                    true => named = Some(link),
+                    false if is_recorded => orphan = self.undo_creation(caller, intent, link)?,
+                    false => return Ok(()),
+                }
+            }
             Part::Remove(link) if link.kind == FileKind::Dir => orphan = self.finish_rmdir(caller, intent, link, stage)?,
             Part::Remove(link) => self.finish_unlink(caller, intent, link)?,
             Part::Rename { .. } => {
@@ -205,8 +206,7 @@ impl<V: Translator> Transactions<V> {
         let (parent, name, own) = (Gfid::FAR, link.far_name(intent.pointer), token(intent.gfid));
         let remove = if link.kind == FileKind::Dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } };
         match self.router.send(caller, link.object, (remove, own)) {
-            Ok(_) | Err(Errno::ENOENT) => Ok(None),
-            Err(Errno::ESTALE) => Err(NO_INTENT),
+            Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => Ok(None),
             Err(Errno::ENOTEMPTY) => self.restore_name(caller, intent, link),
             Err(e) => Err(e),
         }
