@@ -156,8 +156,8 @@ impl<V: Translator> Transactions<V> {
         match &intent.part {
             Part::Permit(_) | Part::Lock(_) => {}
             Part::Create(link) => {
-                // A request that timed out may still record the intent and its permit. What is found below says nothing about it, so
-                // a server has to resolve it then.
+                // Only an intent that existed before the name was checked may be undone. A request that timed out can still record the
+                // permit and the intent, and create the name. A server resolves that intent later.
                 let is_recorded = self.router.exists(caller, intent.gfid)?;
                 match self.is_named(caller, intent.pointer)? {
                     true => named = Some(link),
