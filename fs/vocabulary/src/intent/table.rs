@@ -117,7 +117,7 @@ struct Entry {
     /// `None`: another primary has accepted it.
     session: Option<u64>,
     since: Duration,
-    /// See [`IntentTable::note_undo`].
+    /// See [`IntentTable::admit`].
     is_undone: bool,
 }
 
@@ -198,10 +198,19 @@ impl IntentTable {
         self.entries.get(&intent).is_some_and(|entry| entry.session != Some(session))
     }
 
-    /// Decides whether an operation of `session` that carries `fence` may run now.
+    /// Decides whether an operation of `session` that carries `fence` may run now. Once the undo of a creation has been admitted, that
+    /// creation is refused: its request may still be waiting here, and would leave an object without a name.
     ///
     /// # Errors
     /// Why not.
+    pub fn admit(&mut self, fop: &Fop, session: u64, fence: u64, look: impl FnMut(&Fop) -> FopResult) -> Result<(), Refusal> {
+        self.check(fop, session, fence, look).map(|()| self.note_undo(fop, fence))
+    }
+
+    /// The same as [`Self::admit`] for an operation that is not going to run.
+    ///
+    /// # Errors
+    /// Why it could not.
     pub fn check(&self, fop: &Fop, session: u64, fence: u64, mut look: impl FnMut(&Fop) -> FopResult) -> Result<(), Refusal> {
         let own = if fence == UNCACHED { 0 } else { fence };
         if own == 0 && self.entries.is_empty() && !matches!(fop, Fop::Symlink { parent: Gfid::INTENTS, .. }) {
@@ -260,9 +269,7 @@ impl IntentTable {
         self.entries.len() >= INTENTS_MAX || self.is_held(wanted, token(intent.gfid))
     }
 
-    /// Takes note of an operation that has passed [`Self::check`]. If it undoes a creation, that creation is refused from now on: its
-    /// request may still be waiting here, and would leave an object without a name.
-    pub fn note_undo(&mut self, fop: &Fop, fence: u64) {
+    fn note_undo(&mut self, fop: &Fop, fence: u64) {
         if matches!(fop, Fop::Unlink { parent: Gfid::FAR, .. } | Fop::RmDir { parent: Gfid::FAR, .. }) {
             let gfid = self.holders(Guard::Token(fence)).next();
             if let Some(entry) = gfid.and_then(|gfid| self.entries.get_mut(&gfid)) {
@@ -355,9 +362,9 @@ mod tests {
         let create = Fop::Create { parent: Gfid::FAR, name: name.clone(), gfid: REPLACED, mode: 0, uid: 0, gid: 0, open: false };
         let undo = Fop::Unlink { parent: Gfid::FAR, name };
         let check = |table: &IntentTable| [&create, &undo].map(|fop| table.check(fop, 1, token(gfid), |_| Err(Errno::ENOENT)));
-        table.note_undo(&undo, UNCACHED);
+        assert_eq!(table.admit(&undo, 1, UNCACHED, |_| Err(Errno::ENOENT)), Ok(()));
         assert_eq!(check(&table), [Ok(()), Ok(())]);
-        table.note_undo(&undo, token(gfid));
+        assert_eq!(table.admit(&undo, 1, token(gfid), |_| Err(Errno::ENOENT)), Ok(()));
         assert_eq!(check(&table), [Err(Refusal::Fail(Errno::ESTALE)), Ok(())]);
     }
 

@@ -47,12 +47,10 @@ impl Intents {
             return Ok(());
         }
         let table = self.table(cx).map_err(ReplicaError::Errno)?;
-        table.check(&r.fop, r.session, r.fence, |fop| cx.store.query(fop)).map_err(|refusal| match refusal {
+        table.admit(&r.fop, r.session, r.fence, |fop| cx.store.query(fop)).map_err(|refusal| match refusal {
             Refusal::Wait => ReplicaError::Busy,
             Refusal::Fail(e) => ReplicaError::Errno(e),
-        })?;
-        table.note_undo(&r.fop, r.fence);
-        Ok(())
+        })
     }
 
     pub fn may_lease(&mut self, cx: &mut Cx, session: u64, bucket: Option<Bucket>) -> bool {

@@ -85,7 +85,8 @@ impl<V: Translator> Namespace<V> {
     /// If one group has both buckets, all steps are one request. What that leaves undone is sent step by step.
     fn remove_dir(&self, caller: &Caller, at: At<'_>, pointer: Pointer, intent: &Intent) -> Result<(), Errno> {
         let remove = Fop::RmDir { parent: Gfid::FAR, name: pointer.stand(at.parent) };
-        let all = [(intent.record(), UNCACHED), (remove.clone(), UNCACHED), (at.leave(pointer.own), token(intent.gfid))];
+        // If the request times out, the token keeps its steps from running after the intent has been resolved.
+        let all = [(intent.record(), UNCACHED), (remove.clone(), token(intent.gfid)), (at.leave(pointer.own), token(intent.gfid))];
         let (done, failure) = self.router.send_together(caller, &[at.parent, pointer.to], &all, &[]).unwrap_or_default();
         let unanswered = failure.filter(|e| is_unanswered(*e));
         let is_recorded = unanswered.is_some() || !done.is_empty() || self.record_removal(caller, intent)?;

@@ -69,9 +69,7 @@ impl Group {
     fn admit(&mut self, mount: u64, fop: &Fop, fence: u64) -> Result<(), Refusal> {
         let gate = self.gate(GATE);
         match buckets(fop).into_iter().map(|bucket| gate.passage(0, bucket)).max() {
-            None | Some(Passage::Open) => {
-                self.intents.check(fop, mount, fence, |fop| self.store.query(fop)).map(|()| self.intents.note_undo(fop, fence))
-            }
+            None | Some(Passage::Open) => self.intents.admit(fop, mount, fence, |fop| self.store.query(fop)),
             Some(_) if mount == gate.mover => Ok(()),
             Some(Passage::Closed) => Err(Refusal::Wait),
             Some(Passage::Gone) => Err(Refusal::Fail(Errno::EREMCHG)),

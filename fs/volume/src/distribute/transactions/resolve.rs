@@ -165,7 +165,10 @@ impl<V: Translator> Transactions<V> {
                     false => return Ok(()),
                 }
             }
-            Part::Remove(link) if link.kind == FileKind::Dir => orphan = self.finish_rmdir(caller, intent, link, stage)?,
+            Part::Remove(link) if link.kind == FileKind::Dir => {
+                orphan = self.finish_rmdir(caller, intent, link, stage)?;
+                named = Some(link);
+            }
             Part::Remove(link) => self.finish_unlink(caller, intent, link)?,
             Part::Rename { .. } => {
                 let committed = if let Stage::Decided(committed) = stage { committed } else { self.decide(caller, intent.pointer)? };
@@ -179,7 +182,8 @@ impl<V: Translator> Transactions<V> {
         }
         if_any(self.router.send(caller, intent.gfid, erase(intent.gfid, false)))?;
         if let Some(link) = named {
-            // The lookup removes the name if a power cut has taken the object. Any later lookup would do the same.
+            // The lookup removes the name if a power cut has taken the object, or an rmdir that had timed out. Any later lookup would do
+            // the same.
             let _ = caller.within(OPTIONAL, || self.namespace()?.look_for(caller, At { parent: link.parent, name: &link.name }));
         }
         orphan.map_or(Ok(()), |link| self.namespace()?.adopt(caller, link.object, link.kind, &link.far_name(intent.pointer)).map(drop))
