@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use brickraft_cli::{DevArgs, Launcher};
+use brickraft_engine::member::repair::Schedule;
 use brickraft_management::node::ServerConfig;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -10,7 +11,11 @@ struct ThisProcess;
 
 impl Launcher for ThisProcess {
     fn server(&self, config: &ServerConfig) -> Result<()> {
-        crate::serve::run(config)
+        self.server_with(config, Schedule::default())
+    }
+
+    fn server_with(&self, config: &ServerConfig, checks: Schedule) -> Result<()> {
+        crate::serve::run(config, checks)
     }
 
     fn dev(&self, args: &DevArgs, json: bool) -> Result<()> {

@@ -78,8 +78,13 @@ struct Running {
 /// Starts the members, except those that were removed from the cluster.
 fn start_members(members: &[ServerConfig]) -> Result<Vec<Running>> {
     let mut running = Vec::new();
-    for (index, config) in members.iter().enumerate() {
-        match Node::start(config) {
+    // A damaged member waits for the others.
+    let started: Vec<_> = std::thread::scope(|scope| {
+        let threads = Vec::from_iter(members.iter().map(|config| scope.spawn(|| Node::start(config))));
+        threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+    });
+    for (index, (config, node)) in members.iter().zip(started).enumerate() {
+        match node {
             Ok(node) => running.push(Running { index, node }),
             Err(e) if e.is::<Removed>() => eprintln!("{} was removed from the cluster and is not started", MEMBERS[index]),
             Err(e) => return Err(e.context(format!("start {} in {}", config.name, config.data_dir.display()))),
@@ -255,7 +260,10 @@ fn serve(args: &Args, dir: &Path, mount_dir: Option<&Path>, stop: &Stop, running
                 eprintln!("{} was removed from the cluster and has stopped", MEMBERS[removed.index]);
                 removed.node.stop();
             }
-            Some((_, Ended::Restart | Ended::Stopped)) => break Ok(()),
+            Some((at, Ended::Restart)) => {
+                break Err(anyhow::anyhow!("{} has to restart; run this command again", MEMBERS[running[at].index]));
+            }
+            Some((_, Ended::Stopped)) => break Ok(()),
         }
     };
     if let (Some((mount, client)), Some(m)) = (mount, mount_dir) {

@@ -1,9 +1,10 @@
 //! Runs one server as this process: signals, readiness reports and restarts.
 
-use crate::node::{Ended, Node, Removed};
+use crate::node::{Ended, NeedsRestart, Node, Removed};
 use anyhow::{Context, Result, bail};
 use brickraft_cli::signals::Stop;
 use brickraft_engine::member::MemberStatus;
+use brickraft_engine::member::repair::Schedule;
 use brickraft_management::node::ServerConfig;
 use brickraft_management::node::url::Url;
 use std::io::Write as _;
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 const INTRODUCTION: Duration = Duration::from_secs(5);
 
 /// Starts the node. That can wait long for other members, so a signal meanwhile exits at once: nothing needs a clean shutdown yet.
-fn start(config: &ServerConfig, signals: &Stop) -> Result<Node> {
+fn start(config: &ServerConfig, schedule: Schedule, signals: &Stop) -> Result<Node> {
     let (started, signals) = (Arc::new(AtomicBool::new(false)), signals.clone());
     let is_started = started.clone();
     std::thread::Builder::new().name("start".into()).spawn(move || {
@@ -27,25 +28,26 @@ fn start(config: &ServerConfig, signals: &Stop) -> Result<Node> {
             std::process::exit(0);
         }
     })?;
-    let node = Node::start(config);
+    let node = Node::start_with(config, schedule);
     started.store(true, Ordering::Relaxed);
     node
 }
 
 /// Runs the server until it is stopped or fails.
-pub(crate) fn run(config: &ServerConfig) -> Result<()> {
+pub(crate) fn run(config: &ServerConfig, schedule: Schedule) -> Result<()> {
     // Once an upgrade has replaced the file, the kernel reports a path that does not exist.
     let program = std::env::current_exe().context("find the path of this executable");
     let signals = Stop::install()?;
     if config.listen_brick.is_some() {
         bound_start_up()?;
     }
-    let node = match start(config, &signals) {
+    let node = match start(config, schedule, &signals) {
         // Exit with success, so that a service manager does not restart it.
         Err(e) if e.is::<Removed>() => {
             tracing::error!("{e:#}");
             return Ok(());
         }
+        Err(e) if e.is::<NeedsRestart>() => return restart(&program?),
         node => node?,
     };
     let status = node.member().last_status();
@@ -117,7 +119,7 @@ fn tell_service_manager() {
     }
 }
 
-/// Executes this program again with the same flags, to start as a member of the cluster that it joined.
+/// Executes this program again with the same flags, to start as a member of the cluster that it joined, or to repair its store.
 fn restart(program: &Path) -> Result<()> {
     let mut args = std::env::args_os();
     let mut command = std::process::Command::new(program);

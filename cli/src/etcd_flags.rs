@@ -26,7 +26,7 @@ const LOG: &str = "WAL segments are recycled, and checkpoints depend on the WAL'
 const STORE: &str = "it tunes bbolt, which is not used";
 const GRPC: &str = "the default is always used";
 const V2: &str = "the v2 API is not served";
-const CHECKS: &str = "the WAL and the store always verify their checksums";
+const CHECKS: &str = "members always compare what they have applied, every few seconds";
 const TRACE: &str = "tracing is not supported";
 const OUTPUT: &str = "there is only one log format";
 const DISCOVERY: &str = "each discovery request uses a new connection";
@@ -104,9 +104,6 @@ const FLAGS: &[Flag] = &[
     Flag("distributed-tracing-instance-id", Takes::Text, TRACE),
     Flag("experimental-distributed-tracing-sampling-rate", Takes::Text, TRACE),
     Flag("distributed-tracing-sampling-rate", Takes::Text, TRACE),
-    Flag("experimental-initial-corrupt-check", Takes::Bool, CHECKS),
-    Flag("experimental-corrupt-check-time", Takes::Text, CHECKS),
-    Flag("corrupt-check-time", Takes::Text, CHECKS),
     Flag("experimental-compact-hash-check-enabled", Takes::Bool, CHECKS),
     Flag("experimental-compact-hash-check-time", Takes::Text, CHECKS),
     Flag("compact-hash-check-time", Takes::Text, CHECKS),
@@ -118,7 +115,6 @@ const FLAGS: &[Flag] = &[
     Flag("warning-apply-duration", Takes::Text, "slow requests are not logged"),
     Flag("experimental-warning-unary-request-duration", Takes::Text, "slow requests are not logged"),
     Flag("warning-unary-request-duration", Takes::Text, "slow requests are not logged"),
-    Flag("feature-gates", Takes::Text, "there are none"),
     Flag("unsafe-no-fsync", Takes::Bool, "acknowledged writes are always synced to disk"),
 ];
 

@@ -9,6 +9,7 @@ pub mod say;
 mod auth_flags;
 mod brick;
 mod called;
+mod check_flags;
 mod config;
 mod credential;
 mod csi;
@@ -46,6 +47,7 @@ mod union;
 mod volume;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use brickraft_engine::member::repair::Schedule;
 use brickraft_management::node::ServerConfig;
 use brickraft_management::protocol::{ANSWER_TIMEOUT, Ask, AskError, BRICK_PORT, ask_as, with_port};
 use brickraft_management::speaker::{self, Speaker};
@@ -74,6 +76,14 @@ pub trait Launcher {
     /// # Errors
     /// The server could not start, or failed.
     fn server(&self, config: &ServerConfig) -> Result<()>;
+
+    /// The same, with the corruption checks that the flags ask for. The default leaves those to [`Self::server`].
+    ///
+    /// # Errors
+    /// As there.
+    fn server_with(&self, config: &ServerConfig, _checks: Schedule) -> Result<()> {
+        self.server(config)
+    }
 
     /// Runs a local cluster until it is stopped: `brickraft dev`. With `json` it reports in JSON.
     ///

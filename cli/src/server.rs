@@ -2,6 +2,7 @@
 //! (`config/layers.rs`).
 
 use super::auth_flags::AuthArgs;
+use super::check_flags::CheckArgs;
 pub(crate) use super::config::layers::ServerArgs;
 use super::config::layers::Source;
 use super::config::numbers::number;
@@ -101,6 +102,8 @@ pub(crate) struct ServerFlags {
     /// Log level: debug, info, warn, error, panic or fatal; BRICKRAFT_LOG sets levels per module
     #[arg(long, env = "ETCD_LOG_LEVEL", default_value = "info", ignore_case = true, value_parser = ["debug", "info", "warn", "error", "panic", "fatal"])]
     log_level: String,
+    #[command(flatten)]
+    checks: CheckArgs,
     #[command(flatten)]
     pub(super) log_outputs: LogOutputs,
     /// Comma-separated origins allowed for cross-origin requests (CORS) to the HTTP endpoints and the JSON gateway
@@ -235,7 +238,7 @@ impl ServerFlags {
 
     /// Flags that were given and do nothing.
     pub(super) fn without_effect(&self) -> Vec<String> {
-        self.unused.given().map(|(flag, why)| format!("--{flag} has no effect: {why}")).collect()
+        self.unused.given().map(|(flag, why)| format!("--{flag} has no effect: {why}")).chain(self.checks.without_effect()).collect()
     }
 
     /// The log's level in tracing's words.
@@ -252,12 +255,13 @@ pub(crate) fn run(args: &ServerFlags, launcher: &dyn Launcher) -> Result<()> {
     for note in &args.notes {
         tracing::warn!("{note}");
     }
-    let config = args.select_congestion_control().and_then(|()| args.config()).map_err(|e| match &args.source {
+    let settings = args.select_congestion_control().and_then(|()| Ok((args.config()?, args.checks.schedule()?)));
+    let (config, checks) = settings.map_err(|e| match &args.source {
         Some(source) => source.place(e),
         None => e,
     })?;
     for note in args.without_effect() {
         tracing::warn!("{note}");
     }
-    launcher.server(&config)
+    launcher.server_with(&config, checks)
 }

@@ -85,6 +85,8 @@ pub enum Scenario {
     GeoReplication,
     /// A restore overtakes the removal of a chunk: see [`crate::snapshots::stalled_reclaim`].
     StalledReclaim,
+    /// The disk under a member rots, with faults: see [`crate::damaged_store`].
+    DamagedStore,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -156,6 +158,7 @@ impl Scenario {
         Self::Restore,
         Self::GeoReplication,
         Self::StalledReclaim,
+        Self::DamagedStore,
     ];
 
     fn groups(self) -> usize {
@@ -186,6 +189,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::SharedNames => return crate::shared_names::play().await,
         Scenario::StaleCopy => return crate::stale_copy::play().await,
         Scenario::BitRot => return crate::bit_rot::play().await,
+        Scenario::DamagedStore => return crate::damaged_store::play().await,
         Scenario::Failover => return crate::failover::play().await,
         Scenario::Streaming => return crate::streaming::play().await,
         Scenario::IdleMount => return crate::idle_mount::play().await,
@@ -297,7 +301,8 @@ pub async fn check_bricks(world: &World, layout: &Layout, reachable: &BTreeSet<G
     nothing_is_left_over::check_volume(&groups.iter().map(|group| &group[0].1).collect::<Vec<_>>(), reachable);
 }
 
-async fn check_store(world: &World) {
+/// Checks that the members are equal, and that their clients saw a linearizable history.
+pub async fn check_store(world: &World) {
     let members: Vec<_> = world.servers.iter().map(|server| server.member().expect("it runs")).collect();
     eventually("the members to apply everything", async || {
         let applied: Vec<_> = join_all(members.iter().map(|member| member.read_index())).await;

@@ -17,6 +17,7 @@ mod absent_mount;
 mod bit_rot;
 mod busy_directory;
 mod checks;
+mod damaged_store;
 mod failover;
 mod faults;
 mod idle_mount;

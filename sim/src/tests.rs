@@ -40,6 +40,7 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::StalledReclaim, 10),
     (Scenario::Restore, 100),
     (Scenario::GeoReplication, 50),
+    (Scenario::DamagedStore, 150),
 ];
 
 fn is_soak() -> bool {

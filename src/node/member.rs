@@ -5,35 +5,33 @@ use super::data_dir;
 use super::discovery::find_founders;
 use super::join::{self, JoinFile};
 use super::keys::Keys;
+use super::refill::{MemberDir, Opening};
 use super::removal;
 use super::web::{self, Asking, Surveyor};
-use anyhow::{Context, Result, anyhow, ensure};
-use brickraft_engine::io::background::BackgroundIo;
-use brickraft_engine::kv::Store;
+use anyhow::{Context, Result, ensure};
 use brickraft_engine::kv::types::Command;
 use brickraft_engine::member::identity::{Identity, InitialMember, bootstrap, member_id};
+use brickraft_engine::member::repair::{Checks, Schedule};
 use brickraft_engine::member::stats::SharedStats;
-use brickraft_engine::member::{Clock, MemberConfig, MemberCore, MemberHandle, MemberStatus, Start, driver};
+use brickraft_engine::member::{Clock, MemberConfig, MemberHandle, MemberStatus, Start, driver};
 use brickraft_engine::raft::{Membership, Role};
 use brickraft_engine::types::NodeId;
 use brickraft_management::node::config::ServerConfig;
 use brickraft_management::node::tls::{self, Stamp};
 use brickraft_management::node::url::{Url, peer_address};
 use brickraft_net::etcd::{Access, Limits, Metrics, Port, Settings};
-use brickraft_net::peers::{self, Addresses, PeerPort, PeerTls, Tls, Who};
+use brickraft_net::peers::{self, Addresses, PeerPort, PeerTls, RepairClient, Tls, Who};
 use brickraft_net::stream::Listener;
 use brickraft_net::tls::Acceptor;
 use brickraft_net::traffic::Traffic;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::task::{JoinError, spawn_local};
-
-/// The key-value store's cache, in bytes.
-const CACHE_BYTES: usize = 64 << 20;
 
 /// What the rest of the server needs to know of its member.
 #[derive(Clone)]
@@ -63,6 +61,7 @@ struct Plan {
 /// What ended it.
 pub fn run(
     config: &ServerConfig,
+    schedule: Schedule,
     clock: Clock,
     bricks: Asking,
     started: &SyncSender<Result<Started>>,
@@ -71,7 +70,7 @@ pub fn run(
     let runtime = super::local_runtime().context("start the member's runtime")?;
     // Whatever is still connected when it ends is cut off.
     runtime.block_on(async {
-        let (run, handle) = open(config, clock, bricks, started).await?;
+        let (run, handle) = open(config, schedule, clock, bricks, started).await?;
         // A task of its own: to wake what `block_on` itself waits for takes a system call.
         let mut run = spawn_local(run);
         tokio::select! {
@@ -92,11 +91,14 @@ fn unless_panicked(ended: Result<Result<()>, JoinError>) -> Result<()> {
 
 async fn open(
     config: &ServerConfig,
+    schedule: Schedule,
     clock: Clock,
     bricks: Asking,
     started: &SyncSender<Result<Started>>,
 ) -> Result<(impl Future<Output = Result<()>> + use<>, MemberHandle)> {
     removal::check(&config.data_dir)?;
+    let files = MemberDir(join::member_dir(&config.data_dir));
+    files.restore_identity()?;
     let read = (config.client_tls.stamp(), config.peer_tls.stamp());
     let peer_tls = tls_for_peers(config)?;
     let found;
@@ -110,13 +112,7 @@ async fn open(
     let id = plan.identity.member_id;
     let cluster_id = plan.identity.cluster_id;
     let dir = join::member_dir(&config.data_dir);
-    let (peer_ports, client_ports) = bind(config).await?;
     let stats = SharedStats::default();
-    super::page_cache::drop_below(&dir, 1).with_context(|| format!("open the files in {}", dir.display()))?;
-    let store = Store::open(&dir.join(join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
-    let store = Arc::new(store);
-    let io =
-        BackgroundIo::open(&dir.join(join::LOG)).with_context(|| format!("open the WAL directory {}", dir.join(join::LOG).display()))?;
     let member_config = MemberConfig {
         id,
         cluster_id,
@@ -132,17 +128,29 @@ async fn open(
         stats: stats.clone(),
         ..MemberConfig::default()
     };
-    let core = MemberCore::open(member_config, plan.start, io, store.clone(), clock.now(), rand::random())?;
-    let (handle, inbox) = MemberHandle::new(store, core.status(), clock);
     let keys = config.listen_brick.as_ref().map(|_| Keys::open(&config.data_dir, cluster_id)).transpose()?;
     let who = Who { cluster_id, id, kind: config.kind() };
-    let (addresses, addresses_rx) = watch::channel(plan.addresses);
+    let tls = Tls { told: peer_tls.clone(), pool: keys.as_ref().map(|keys| keys.pool().clone()) };
+    let opening = Opening { config: member_config, start: plan.start, clock, who, tls, addresses: plan.addresses };
+    let mut ports = Some(bind(config).await?);
+    // A refill can take long: clients and peers are refused meanwhile, so that they turn to other members.
+    let core = files.open(&opening, || ports = None).await?;
+    let (peer_ports, client_ports) = if let Some(ports) = ports { ports } else { bind(config).await? };
+    let (handle, inbox) = MemberHandle::new(core.store().clone(), core.status(), clock);
+    let (addresses, addresses_rx) = watch::channel(opening.addresses);
     let traffic = Arc::new(Traffic::default());
-    let transport = {
-        let tls = Tls { told: peer_tls.clone(), pool: keys.as_ref().map(|keys| keys.pool().clone()) };
-        peers::start(who, peer_ports, tls, addresses_rx, handle.status_watch(), traffic.clone())
-    };
+    let checks = Rc::new(Checks::new(handle.clone(), RepairClient::new(who, opening.tls.clone(), addresses_rx.clone()), schedule));
+    let status = handle.status_watch();
+    let transport = peers::start_with_checks(who, peer_ports, opening.tls, addresses_rx, status, traffic.clone(), Some(checks.clone()));
+    spawn_local(save_peers(addresses.subscribe(), files.clone(), plan.identity));
     spawn_local(follow_membership(handle.clone(), addresses));
+    // The addresses come first.
+    tokio::task::yield_now().await;
+    checks.before_serving().await;
+    if let Some(damage) = handle.store().damage() {
+        return Err(files.record(damage));
+    }
+    spawn_local(async move { checks.run().await });
     let (publish, published) = watch::channel(false);
     spawn_local(introduce(handle.clone(), config.clone(), publish));
     spawn_local(super::compactor::run(handle.clone(), config.auto_compaction));
@@ -160,12 +168,14 @@ async fn open(
     let _ = started.send(Ok(Started { handle: handle.clone(), id, cluster_id, keys }));
     let removed = removal::watch(handle.clone(), who, config.data_dir.clone(), peer_tls);
     let sockets: Vec<String> = config.client_urls().filter(|url| url.scheme.is_unix()).map(|url| url.address.clone()).collect();
+    let store = handle.store().clone();
     let run = async move {
         let result = tokio::select! {
             result = driver::run(core, inbox, transport) => result.map_err(Into::into),
             removed = removed => Err(removed),
         };
         let _ = closing.send(true);
+        let result = result.map_err(|e| store.damage().map_or(e, |damage| files.record(damage)));
         for socket in sockets {
             if let Err(e) = data_dir::remove_socket(&socket) {
                 tracing::warn!("{e:#}");
@@ -307,7 +317,7 @@ fn info(config: &ServerConfig, member: &InitialMember) -> brickraft_engine::raft
     brickraft_engine::raft::MemberInfo { name: config.name.clone(), peer_urls: member.peer_urls.clone(), client_urls: Vec::new() }
 }
 
-fn addresses(membership: &Membership) -> Addresses {
+pub(super) fn addresses(membership: &Membership) -> Addresses {
     membership.ids().filter_map(|id| peer_address(&membership.info(id)?.peer_urls).map(|a| (id, a))).collect()
 }
 
@@ -390,8 +400,20 @@ async fn bind_url(url: &Url) -> Result<Listener> {
     Ok(UnixListener::bind(&url.address)?.into())
 }
 
+/// Saves the members' addresses whenever they change. It has a task of its own, since the disk may hang.
+async fn save_peers(mut addresses: watch::Receiver<Addresses>, dir: MemberDir, identity: Identity) {
+    while addresses.changed().await.is_ok() {
+        let (dir, identity, latest) = (dir.clone(), identity.clone(), addresses.borrow_and_update().clone());
+        if let Ok(Err(e)) = tokio::task::spawn_blocking(move || dir.save_peers(&identity, &latest)).await {
+            tracing::warn!("cannot save the members' addresses: {e:#}");
+        }
+    }
+}
+
 /// Keeps the transport's addresses in step with the membership.
 async fn follow_membership(handle: MemberHandle, addresses_tx: watch::Sender<Addresses>) {
+    // The first membership is saved even if the flags had the same addresses.
+    let mut is_first = true;
     let mut status = handle.status_watch();
     status.mark_changed();
     while status.changed().await.is_ok() {
@@ -407,7 +429,7 @@ async fn follow_membership(handle: MemberHandle, addresses_tx: watch::Sender<Add
                     // A joiner is first sent a state from before it was added. Whoever sends it the rest may not be in there.
                     new.extend(old.clone());
                 }
-                let changed = *old != new;
+                let changed = std::mem::take(&mut is_first) || *old != new;
                 *old = new;
                 changed
             });

@@ -6,6 +6,7 @@ mod member;
 mod page_cache;
 mod port;
 mod process;
+mod refill;
 mod removal;
 mod splice;
 mod tls_threads;
@@ -16,6 +17,7 @@ use brickraft_management::node::{admin, figures, keys, lookup, survey};
 pub(crate) use brickraft_management::node::{data_dir, join};
 
 pub use brickraft_management::node::ServerConfig;
+pub(crate) use refill::NeedsRestart;
 pub use removal::Removed;
 
 macro_rules! moved_to_management {
@@ -44,6 +46,7 @@ pub mod keeper {
 
 use admin::{Admin, Parts};
 use anyhow::{Context, Result, anyhow};
+use brickraft_engine::member::repair::Schedule;
 use brickraft_engine::member::{Clock, MemberHandle};
 use brickraft_management::node::local::{LocalDisks, Tcp};
 use member::Started;
@@ -60,7 +63,7 @@ use tokio::task::spawn_local;
 /// Why a server ended by itself.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It has to start anew, as a member of the cluster that probed it.
+    /// It has to start anew, as a member of the cluster that probed it, or to repair its store.
     Restart,
     /// It was told to stop, or its member was removed from the cluster, as the log says.
     Stopped,
@@ -79,11 +82,15 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a server; returns once its ports answer.
+    /// Starts a server; returns once its ports answer. A damaged member first waits until its peers have refilled it.
     ///
     /// # Errors
-    /// What keeps it from starting: a port in use, a data directory of somebody else, a damaged log, ...
+    /// What keeps it from starting: a port in use, a data directory of somebody else, damage without peers, ...
     pub fn start(config: &ServerConfig) -> Result<Self> {
+        Self::start_with(config, Schedule::default())
+    }
+
+    pub(crate) fn start_with(config: &ServerConfig, schedule: Schedule) -> Result<Self> {
         config.check()?;
         process::raise_descriptors();
         let urls = config.listen_peer.iter().chain(config.client_urls()).filter(|url| !url.scheme.is_unix());
@@ -99,10 +106,17 @@ impl Node {
         let (tx, rx) = mpsc::sync_channel(1);
         let (member_config, ended_member) = (config.clone(), ended_tx.clone());
         threads.push(spawn(&config.name, "member", move || {
-            let result = member::run(&member_config, Clock::start(), asking, &tx, stop_member_rx);
+            let result = member::run(&member_config, schedule, Clock::start(), asking, &tx, stop_member_rx);
             if let Err(e) = result {
                 // Before the start is told, the starter gets it; after, whoever waits.
-                let ended = if e.is::<Removed>() { Ended::Stopped } else { Ended::Failed(format!("{e:#}")) };
+                let ended = if e.is::<NeedsRestart>() {
+                    tracing::error!("{e}");
+                    Ended::Restart
+                } else if e.is::<Removed>() {
+                    Ended::Stopped
+                } else {
+                    Ended::Failed(format!("{e:#}"))
+                };
                 let _ = tx.send(Err(e));
                 let _ = ended_member.send(ended);
             }

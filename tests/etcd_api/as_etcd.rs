@@ -127,12 +127,12 @@ fn defaults_flags_and_refusals_are_etcds() {
         assert!(daemon.stop(Duration::from_secs(10)), "{flags:?}");
     }
     // But whose data it is, must be known: a new member beside an old one's log would wait for ever.
-    let identity = host.path("default.etcd/member/identity");
-    let kept = std::fs::read(&identity).expect("read");
-    std::fs::remove_file(&identity).expect("remove");
+    let [identity, copy] = ["identity", "peers.json"].map(|name| host.path(&format!("default.etcd/member/{name}")));
+    let kept = std::fs::read(&copy).expect("read");
+    [&identity, &copy].into_iter().for_each(|path| std::fs::remove_file(path).expect("remove"));
     let ended = output(&mut host.etcd(&[]));
     assert!(!ended.status.success() && text(&ended.stderr).contains("rebuild it from its peers"), "{}", text(&ended.stderr));
-    std::fs::write(&identity, kept).expect("write");
+    std::fs::write(&copy, kept).expect("write");
     let mut daemon = host.start(&[]);
     assert_eq!(run(&mut host.etcdctl(&["get", "a"])), "a\n1\n");
     assert!(daemon.stop(Duration::from_secs(10)));

@@ -12,8 +12,13 @@ use std::fmt;
 use std::path::Path;
 
 /// The flags that take a duration and have an effect here. In a file they may be a number of nanoseconds.
-const DURATION_FLAGS: [&str; 3] =
-    ["watch-progress-notify-interval", "experimental-watch-progress-notify-interval", "discovery-request-timeout"];
+const DURATION_FLAGS: [&str; 5] = [
+    "watch-progress-notify-interval",
+    "experimental-watch-progress-notify-interval",
+    "discovery-request-timeout",
+    "corrupt-check-time",
+    "experimental-corrupt-check-time",
+];
 const SECTIONS: [&str; 3] = ["client-transport-security", "peer-transport-security", "discovery-config"];
 
 /// A YAML value. Each child keeps its position, because a name such as `01` or `1.10` must be used as it was written.

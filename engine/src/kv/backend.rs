@@ -1,5 +1,7 @@
 //! Opening the storage engine: a backend that knows its length, and errors that say what to do.
 
+use super::damage::{Damage, is_lost};
+use super::direct::DirectFile;
 use super::error::StoreError;
 use super::page_sums::PageSums;
 use crate::histogram::Histogram;
@@ -23,11 +25,21 @@ pub(super) struct Figures {
     pub syncs: Histogram,
     /// Read transactions of the engine that are open.
     pub reads: AtomicU64,
-    /// The first page that has failed its verification.
-    pub damage: OnceLock<String>,
+    pub damage: OnceLock<Damage>,
 }
 
 impl Figures {
+    pub(super) fn report_damage(&self, what: String) {
+        self.damage.get_or_init(|| Damage::Unreadable(what));
+    }
+
+    /// Reports damage if that is why `place` could not be read.
+    pub(super) fn read_failed(&self, error: &io::Error, place: std::fmt::Arguments<'_>) {
+        if is_lost(error) {
+            self.report_damage(format!("{place} cannot be read: {error}"));
+        }
+    }
+
     /// Does a sync and takes its time.
     pub(super) fn timed(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         // The only clock in kv: what it shows changes nothing.
@@ -45,12 +57,27 @@ pub(super) struct Engine {
     /// The file's length.
     pub len: Arc<AtomicU64>,
     pub figures: Arc<Figures>,
+    sums: Arc<PageSums>,
+    pages: Arc<dyn StorageBackend>,
+    /// The same file; `None` on storage that was given.
+    direct: Option<DirectFile>,
+}
+
+impl Engine {
+    /// As [`PageSums::scrub`], bypassing all caches.
+    pub(super) fn scrub(&self, first: usize, bytes: usize) -> Result<Option<usize>, StoreError> {
+        let read = |offset, out: &mut [u8]| match &self.direct {
+            Some(file) => Ok(file.read(offset, out)?),
+            None => self.pages.read(offset, out),
+        };
+        self.sums.scrub(first, bytes, read).map_err(|e| StoreError::Engine { doing: "scrub", cause: redb4::Error::Io(e.into()) })
+    }
 }
 
 /// Passes everything on, verifies pages, and keeps figures.
 #[derive(Debug)]
 struct Measured<B> {
-    inner: B,
+    inner: Arc<B>,
     sums: Arc<PageSums>,
     len: Arc<AtomicU64>,
     figures: Arc<Figures>,
@@ -73,23 +100,21 @@ impl<B: StorageBackend> StorageBackend for Measured<B> {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        self.inner.read(offset, out)?;
-        self.sums.verify(offset, out)
+        self.sums.read(offset, out, |offset, out| self.inner.read(offset, out))
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        self.inner.set_len(len)?;
+        self.sums.resize(len, || self.inner.set_len(len))?;
         self.len.store(len, Ordering::Relaxed);
         Ok(())
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
-        self.sync_pages().map(|()| self.sums.synced(&self.inner))
+        self.sync_pages().map(|()| self.sums.synced(&*self.inner))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        self.inner.write(offset, data)?;
-        self.sums.written(offset, data)?;
+        self.sums.write(offset, data, || self.inner.write(offset, data))?;
         let before = self.unsynced.fetch_add(data.len() as u64, Ordering::Relaxed);
         if before >= UNSYNCED_BYTES_MAX { self.sync_pages() } else { Ok(()) }
     }
@@ -132,8 +157,9 @@ pub(super) fn open_backend(
     figures: Arc<Figures>,
 ) -> Result<Engine, StoreError> {
     let len = Arc::<AtomicU64>::default();
-    let sums =
-        PageSums::open(sums, &backend, Arc::clone(&figures)).map_err(|e| open_failed(path, io::Error::from(e).to_string(), CHECK_DISK))?;
+    let sums = PageSums::open(sums, &backend, Arc::clone(&figures)).map_err(|e| read_error(path, &e.into()))?;
+    let backend = Arc::new(backend);
+    let pages = Arc::clone(&backend);
     let (sums, unsynced) = (Arc::new(sums), AtomicU64::new(0));
     let backend = Measured { inner: backend, sums: Arc::clone(&sums), len: Arc::clone(&len), figures: Arc::clone(&figures), unsynced };
     // The engine may panic on a header that something else altered. What is on the disk must never take the process down without a word.
@@ -143,7 +169,7 @@ pub(super) fn open_backend(
     match opened {
         Ok(Ok(db)) => {
             sums.trust();
-            Ok(Engine { db, len, figures })
+            Ok(Engine { db, len, figures, sums, pages, direct: None })
         }
         Ok(Err(error)) => Err(open_error(path, &error)),
         Err(_) => Err(open_failed(path, "the storage engine cannot read the file".into(), REJOIN)),
@@ -163,7 +189,8 @@ pub(super) fn file_backend(path: &Path) -> Result<FileBackend, StoreError> {
 
 /// The engine on a file.
 pub(super) fn open_file(path: &Path, cache_bytes: usize, figures: Arc<Figures>) -> Result<Engine, StoreError> {
-    open_backend(file_backend(path)?, Box::new(file_backend(&sums_path(path))?), path, cache_bytes, figures)
+    let engine = open_backend(file_backend(path)?, Box::new(file_backend(&sums_path(path))?), path, cache_bytes, figures)?;
+    Ok(Engine { direct: Some(DirectFile::open(path).map_err(|e| open_failed(path, e.to_string(), CHECK_DISK))?), ..engine })
 }
 
 /// Has a missing file made by `make` under another name, so that a crash in the midst of it leaves no half
@@ -199,15 +226,17 @@ fn open_failed(path: &Path, cause: String, advice: &'static str) -> StoreError {
     StoreError::Open { path: path.to_owned(), cause, advice }
 }
 
+fn read_error(path: &Path, error: &io::Error) -> StoreError {
+    open_failed(path, error.to_string(), if is_lost(error) { REJOIN } else { CHECK_DISK })
+}
+
 fn open_error(path: &Path, error: &DatabaseError) -> StoreError {
     match error {
         DatabaseError::DatabaseAlreadyOpen => StoreError::InUse { path: path.to_owned() },
         DatabaseError::UpgradeRequired(_) => {
             open_failed(path, error.to_string(), "it was written by an older version: start that one, or join again")
         }
-        DatabaseError::Storage(StorageError::Io(e)) if e.kind() != io::ErrorKind::InvalidData => {
-            open_failed(path, e.to_string(), CHECK_DISK)
-        }
+        DatabaseError::Storage(StorageError::Io(e)) => read_error(path, e),
         _ => open_failed(path, error.to_string(), REJOIN),
     }
 }

@@ -111,15 +111,28 @@ impl History {
 
     /// The block that a value is, or tells of.
     pub(super) fn block<'v>(&self, value: &'v [u8]) -> Result<Cow<'v, [u8]>, StoreError> {
+        self.read_block(value, false)
+    }
+
+    /// Verifies that block on the disk itself, and returns its length.
+    pub(super) fn scrub(&self, value: &[u8]) -> Result<usize, StoreError> {
+        self.read_block(value, true).map(|block| block.len())
+    }
+
+    fn read_block<'v>(&self, value: &'v [u8], direct: bool) -> Result<Cow<'v, [u8]>, StoreError> {
         let Some(Extent { at, len, sum }) = Extent::decode(value)? else { return Ok(Cow::Borrowed(value)) };
         if len as usize > EXTENT_BYTES_MAX {
             return Err(damaged("log", "extent", value));
         }
         let mut block = vec![0; len as usize];
-        self.storage.read(at, &mut block).map_err(|cause| StoreError::History { doing: "read", at, cause })?;
+        if let Err(cause) = if direct { self.storage.read_direct(at, &mut block) } else { self.storage.read(at, &mut block) } {
+            self.figures.read_failed(&cause, format_args!("history at address {at}"));
+            return Err(StoreError::History { doing: "read", at, cause });
+        }
         let found = xxh3_64(&block);
         if found != sum {
             let what = format!("block of {len} bytes at address {at}: checksum {found:016x} instead of {sum:016x}");
+            self.figures.report_damage(format!("history: {what}"));
             return Err(StoreError::Damaged { table: "history", what });
         }
         Ok(Cow::Owned(block))

@@ -20,7 +20,8 @@
 //! | `etcd/` | etcd's database format, both ways; `bulk.rs` + `sort.rs` build the tables from it |
 //! | `watch.rs`, `watcher.rs`, `lookup.rs` | the watch hub; for watchers that lag, `cursors.rs` their places and `events.rs` the history |
 //! | `lessor.rs` | the leader's clock on leases, and `lease_checkpoint.rs` what its successor learns of it |
-//! | `defragment.rs`, `hash.rs` | a smaller file; hashes of the state |
+//! | `defragment.rs`, `hash.rs` | a smaller file; hashes of the state, and `outcomes.rs` of what was applied |
+//! | `damage.rs`, `scrub.rs` | why a store is no longer trusted; verifying all of it, with the reads of `direct.rs` |
 //!
 //! # Invariants
 //!
@@ -152,7 +153,9 @@ mod codec;
 mod compat;
 mod current;
 mod cursors;
+pub(crate) mod damage;
 mod defragment;
+mod direct;
 mod error;
 mod etcd;
 mod events;
@@ -165,12 +168,14 @@ mod lease_checkpoint;
 mod lessor;
 mod lookup;
 mod order;
+mod outcomes;
 mod overlay;
 mod page_sums;
 mod pages;
 mod pieces;
 mod read;
 mod runs;
+pub(crate) mod scrub;
 mod segments;
 mod snapshot;
 mod sort;
@@ -185,6 +190,7 @@ mod watcher;
 pub use alarm::adds;
 pub use backup::{Backup, BackupError, BackupOrigin, BackupReader, BackupSummary, Refound};
 pub use check::check_command;
+pub use damage::Damage;
 pub use error::{ReadError, StoreError};
 pub use etcd::EtcdInventory;
 pub(crate) use events::{HistoryPage, HistoryRead};

@@ -6,12 +6,15 @@
 //! for the pages. That covers a crash between the two files, a file of an earlier release, and damage to the checksums themselves.
 
 use super::backend::Figures;
-use super::store::{read_lock, write_lock};
+use super::damage::is_lost;
+use super::store::{lock, read_lock, write_lock};
+use rangemap::RangeSet;
 use redb::{BackendError, StorageBackend};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use xxhash_rust::xxh3::Xxh3;
 
 /// The engine's page, and the unit in which checksums are saved. Page 0 is its header, which it overwrites in place.
@@ -22,6 +25,10 @@ const MAGIC: [u8; 8] = *b"brkrsum1";
 const HEAD_BYTES: usize = 24;
 /// Read at once when the checksums are computed.
 const SCAN_BYTES: usize = 1 << 20;
+
+/// Reads the engine's file at an offset.
+pub(super) trait Read: Fn(u64, &mut [u8]) -> Result<(), BackendError> {}
+impl<F: Fn(u64, &mut [u8]) -> Result<(), BackendError>> Read for F {}
 
 /// The checksums in memory.
 #[derive(Debug, Default)]
@@ -74,6 +81,10 @@ fn first_page(offset: u64, len: usize) -> Result<Option<usize>, BackendError> {
 pub(super) struct PageSums {
     file: Box<dyn StorageBackend>,
     table: RwLock<Table>,
+    /// A bit for each page that this process has verified or written.
+    seen: Mutex<Vec<u64>>,
+    /// Held while the file differs from the table, so that a scrub can exclude writes.
+    changing: Mutex<()>,
     /// They are known to be those of undamaged pages. Only then are they saved.
     is_trusted: AtomicBool,
     has_new_header: AtomicBool,
@@ -86,7 +97,15 @@ impl PageSums {
         let saved = Self::load(&*file, pages);
         let is_trusted = AtomicBool::new(saved.is_some());
         let table = RwLock::new(saved.map_or_else(|| Self::compute(pages), Ok)?);
-        Ok(Self { file, table, is_trusted, has_new_header: AtomicBool::new(false), figures })
+        Ok(Self {
+            file,
+            table,
+            seen: Mutex::default(),
+            changing: Mutex::default(),
+            is_trusted,
+            has_new_header: AtomicBool::new(false),
+            figures,
+        })
     }
 
     fn load(file: &dyn StorageBackend, pages: &dyn StorageBackend) -> Option<Table> {
@@ -114,30 +133,73 @@ impl PageSums {
         self.is_trusted.store(true, Ordering::Release);
     }
 
-    /// Takes note of a write.
-    pub(super) fn written(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+    fn set_seen(&self, pages: Range<usize>) {
+        let mut seen = lock(&self.seen);
+        let len = seen.len().max(pages.end.div_ceil(64));
+        seen.resize(len, 0);
+        pages.for_each(|page| seen[page / 64] |= 1 << (page % 64));
+    }
+
+    /// Runs `set_len`. Pages that are cut off may come back as zeros.
+    pub(super) fn resize(&self, len: u64, set_len: impl FnOnce() -> Result<(), BackendError>) -> Result<(), BackendError> {
+        let (_changing, pages) = (lock(&self.changing), len as usize / PAGE);
+        {
+            let mut seen = lock(&self.seen);
+            seen.truncate(pages / 64 + 1);
+            seen.get_mut(pages / 64).into_iter().for_each(|word| *word &= (1 << (pages % 64)) - 1);
+        }
+        set_len()
+    }
+
+    /// Runs `write`, and takes note of it.
+    pub(super) fn write(&self, offset: u64, data: &[u8], write: impl FnOnce() -> Result<(), BackendError>) -> Result<(), BackendError> {
+        let _changing = lock(&self.changing);
+        write()?;
         match first_page(offset, data.len())? {
-            Some(first) => write_lock(&self.table).record(first, data),
+            Some(first) => {
+                write_lock(&self.table).record(first, data);
+                self.set_seen(first..first + data.len() / PAGE);
+            }
             None => self.has_new_header.store(true, Ordering::Release),
         }
         Ok(())
     }
 
-    /// Checks what was read. After a failure the next start verifies the whole file.
-    pub(super) fn verify(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+    /// Reads and verifies those pages in `bytes` from page `first` on that this process has seen. Returns the next page, unless that
+    /// was the last.
+    pub(super) fn scrub(&self, first: usize, bytes: usize, read: impl Read) -> Result<Option<usize>, BackendError> {
+        let (_changing, end) = (lock(&self.changing), first + bytes / PAGE);
+        let (runs, has_more) = {
+            let seen = lock(&self.seen);
+            let pages = (first..end).filter(|page| seen.get(page / 64).is_some_and(|word| word >> (page % 64) & 1 == 1));
+            (RangeSet::from_iter(pages.map(|page| page..page + 1)), end < seen.len() * 64)
+        };
+        runs.iter().try_for_each(|run| self.read((run.start * PAGE) as u64, &mut vec![0; run.len() * PAGE], &read))?;
+        Ok(has_more.then_some(end))
+    }
+
+    /// Runs `read`, and verifies what it has read. After damage the next start verifies the whole file.
+    pub(super) fn read(&self, offset: u64, out: &mut [u8], read: impl Read) -> Result<(), BackendError> {
+        let Err(error) = read(offset, out).and_then(|()| self.verify(offset, out)).map_err(io::Error::from) else { return Ok(()) };
+        self.figures.read_failed(&error, format_args!("its file"));
+        if is_lost(&error) && self.is_trusted.swap(false, Ordering::AcqRel) {
+            // If this fails, the damage is found when the page is read again.
+            let _ = self.file.set_len(0).and_then(|()| self.file.sync_data());
+        }
+        Err(error.into())
+    }
+
+    fn verify(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let Some(first) = first_page(offset, data.len())? else { return Ok(()) };
         let is_wrong = |&(number, page): &(usize, &[u8])| {
             let found = checksum(page);
             read_lock(&self.table).sums.as_chunks().0.get(number) != Some(&found)
         };
-        let Some((number, _)) = (first..).zip(data.chunks(PAGE)).find(is_wrong) else { return Ok(()) };
-        let what = format!("the page at offset {} has a wrong checksum", number * PAGE);
-        self.figures.damage.get_or_init(|| what.clone());
-        if self.is_trusted.swap(false, Ordering::AcqRel) {
-            // If this fails, the damage is found when the page is read again.
-            let _ = self.file.set_len(0).and_then(|()| self.file.sync_data());
+        if let Some((number, _)) = (first..).zip(data.chunks(PAGE)).find(is_wrong) {
+            return Err(io::Error::new(ErrorKind::InvalidData, format!("the page at offset {} has a wrong checksum", number * PAGE)).into());
         }
-        Err(io::Error::new(ErrorKind::InvalidData, what).into())
+        self.set_seen(first..first + data.len() / PAGE);
+        Ok(())
     }
 
     /// All writes to `pages` are durable. If they were a commit, this saves the checksums; a failure only slows the next start.

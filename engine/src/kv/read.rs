@@ -359,16 +359,18 @@ impl<'t> View<'t> {
         Ok(RangeResponse { kvs, more, count })
     }
 
-    /// Every version that is visible at `at`, as key and revision, in order.
+    /// Every version that is visible at `at`, with its value, in order.
     pub(super) fn for_each_at(&self, at: u64, mut f: impl FnMut(&KeyValue)) -> Result<(), StoreError> {
-        // The filter sees every hit and keeps none, so that memory stays flat.
-        let cell = std::cell::RefCell::new(&mut f);
-        let filter = |kv: &KeyValue| {
-            (cell.borrow_mut())(kv);
-            false
-        };
-        let wanted = Wanted { values: false, reverse: false, hits_max: usize::MAX, counted: false, filter: &filter };
-        self.scan(Span::Range(b"", None), at, &wanted).map(drop)
+        let mut from = Vec::new();
+        loop {
+            let hits = self.first(Span::Range(&from, None), at, CHUNK_MAX, false)?;
+            let Some(last) = hits.last() else { return Ok(()) };
+            from = [&last.kv.key[..], &[0]].concat();
+            for mut hit in hits {
+                self.load(&mut hit)?;
+                f(&hit.kv);
+            }
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Where blocks of history lie beside the engine's file: FORMAT.md, "History files".
 
+use super::direct::DirectFile;
 use super::error::StoreError;
 use rustix::fs::FallocateFlags;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,10 @@ pub(super) const SEGMENT_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 1 << 30 
 /// One address space of bytes. Whoever writes is alone; what is written is changed no more, so readers need not wait.
 pub(super) trait Storage: std::fmt::Debug + Send + Sync {
     fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()>;
+    /// The same for a whole block, bypassing the page cache.
+    fn read_direct(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
+        self.read(at, out)
+    }
     fn write(&self, at: u64, data: &[u8]) -> io::Result<()>;
     /// Makes durable what was written.
     fn sync(&self) -> io::Result<()>;
@@ -138,6 +143,10 @@ impl SegmentFiles {
 impl Storage for SegmentFiles {
     fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
         self.file(segment_of(at), false)?.read_exact_at(out, at % SEGMENT_BYTES)
+    }
+
+    fn read_direct(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
+        DirectFile::open(&self.path(segment_of(at)))?.read(at % SEGMENT_BYTES, out)
     }
 
     fn write(&self, at: u64, data: &[u8]) -> io::Result<()> {

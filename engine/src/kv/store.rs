@@ -3,7 +3,7 @@
 use super::alarm::Alarms;
 use super::apply::{Wants, Writer, lease_keys};
 use super::auth::AuthState;
-use super::backend::{Engine, REJOIN, file_backend, make_file, open_backend, open_file};
+use super::backend::{Engine, file_backend, make_file, open_backend, open_file};
 use super::backup::Refound;
 use super::base::{Base, read_account, read_state, read_state_of};
 use super::codec::{
@@ -17,6 +17,7 @@ use super::error::{ReadError, StoreError};
 use super::fold::{Folded, Folding, Pace, fold};
 use super::history::{Account, Committed, History, Ledger};
 use super::known::Known;
+use super::outcomes::Outcomes;
 use super::overlay::{Changes, Overlay};
 use super::read::{Layer, View};
 use super::segments::{OneFile, SegmentFiles, Storage};
@@ -153,6 +154,7 @@ pub(super) struct Inner {
     may_block: AtomicBool,
     /// The keys of all leases as they were before the long batch that is being applied.
     attached_before: Mutex<Option<Arc<OwnedRows>>>,
+    pub(super) outcomes: Mutex<Outcomes>,
     /// Of the user's key space.
     tally: Tally<AtomicU64>,
     pub(super) restoring: AtomicBool,
@@ -333,16 +335,12 @@ impl Store {
             frozen_bytes: AtomicUsize::new(0),
             may_block: AtomicBool::new(false),
             attached_before: Mutex::new(None),
+            outcomes: Mutex::default(),
             tally: Tally::default(),
             restoring: AtomicBool::new(false),
             broken: AtomicBool::new(false),
         };
         Ok(Self { inner: Arc::new(inner) })
-    }
-
-    /// What is damaged and what to do, once a read has met a damaged page. The store is then of no further use.
-    pub(crate) fn damage(&self) -> Option<String> {
-        self.inner.history.figures.damage.get().map(|what| format!("the store is damaged: {what}; {REJOIN}"))
     }
 
     /// The last applied entry. Survives a crash only as of the last [`Self::checkpoint`].
@@ -388,7 +386,7 @@ impl Store {
         Ok(members)
     }
 
-    fn state(&self) -> State {
+    pub(super) fn state(&self) -> State {
         lock(&self.inner.layers).state
     }
 
@@ -411,7 +409,9 @@ impl Store {
         }
         self.write(wants, |writer| {
             writer.warm(batch);
-            batch.iter().map(|entry| writer.apply(entry)).collect()
+            let outcomes = batch.iter().map(|entry| writer.apply(entry)).collect::<Result<Vec<_>, _>>()?;
+            lock(&self.inner.outcomes).record(&outcomes);
+            Ok(outcomes)
         })
     }
 

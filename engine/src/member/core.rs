@@ -196,7 +196,7 @@ impl<I: Io> MemberCore<I> {
 
     fn try_advance(&mut self, now: Time) -> Result<(), String> {
         // A read on another thread may have found it.
-        self.store.damage().map_or(Ok(()), Err)?;
+        self.store.damage_report().map_or(Ok(()), Err)?;
         self.watch_disk(now);
         if !self.transfers.installing() && self.raft.next_timeout() <= now {
             self.raft.handle_timeout(now);
@@ -346,7 +346,7 @@ impl<I: Io> MemberCore<I> {
     /// The member cannot go on. Nothing more is sent, so the others elect a leader without it.
     pub(super) fn die(&mut self, cause: String) {
         if self.stopped.is_none() {
-            let cause = self.store.damage().unwrap_or(cause);
+            let cause = self.store.damage_report().unwrap_or(cause);
             self.outputs.retain(|o| matches!(o, MemberOutput::Reply { .. }));
             self.fail_all(&MemberError::Stopped);
             self.outputs.push_back(MemberOutput::Fatal(cause.clone()));

@@ -12,6 +12,7 @@
 //! - `apply`: committed entries into the store, checkpoints, compaction of the log;
 //! - `snapshot`: state to and from other members; `joiners` and `backlog`: the entries that follow it;
 //! - `recovery`: the state out of log and store, a table of cases;
+//! - `repair`: scrubs, comparisons between members, and the refill of a damaged one;
 //! - `alone`: a cluster of one out of a survivor, and a new cluster out of a backup.
 //!
 //! # What holds
@@ -98,6 +99,7 @@ mod leader;
 mod leases;
 mod origin;
 mod recovery;
+pub mod repair;
 mod snapshot;
 pub mod stats;
 pub mod task;

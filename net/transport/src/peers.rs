@@ -1,6 +1,7 @@
 //! The members' connections to each other: a link to each peer, and the connections that peers open to us.
 
 mod announcement;
+mod repair;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +16,7 @@ use crate::tls::{Acceptor, Connector};
 use crate::traffic::{PeerTraffic, Traffic};
 use announcement::Announcement;
 use brickraft_engine::member::driver::Transport;
+use brickraft_engine::member::repair::Checks;
 use brickraft_engine::member::{MemberStatus, PeerMessage};
 use brickraft_engine::raft::Membership;
 use brickraft_engine::types::{Index, NodeId};
@@ -32,6 +34,8 @@ use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc, watch};
+
+pub use repair::{RepairClient, RepairReplies};
 
 /// Messages that wait between the sockets and the member at most, in either direction.
 const MESSAGES_MAX: usize = 4096;
@@ -238,6 +242,19 @@ pub fn start(
     status: watch::Receiver<MemberStatus>,
     traffic: Arc<Traffic>,
 ) -> Transport {
+    start_with_checks(who, ports, tls, addresses, status, traffic, None)
+}
+
+/// As [`start`]. `checks` answers the members that compare their stores with this one's, or refill theirs from it.
+pub fn start_with_checks(
+    who: Who,
+    ports: Vec<PeerPort>,
+    tls: Tls,
+    addresses: watch::Receiver<Addresses>,
+    status: watch::Receiver<MemberStatus>,
+    traffic: Arc<Traffic>,
+    checks: Option<Rc<Checks<RepairClient>>>,
+) -> Transport {
     let (outgoing, to_send) = mpsc::channel(MESSAGES_MAX);
     let (received, incoming) = mpsc::channel(MESSAGES_MAX);
     let (lost, unreachable) = mpsc::channel(MESSAGES_MAX);
@@ -250,6 +267,7 @@ pub fn start(
         wake_sender: Notify::new(),
         tls,
         traffic,
+        checks,
         others: RefCell::default(),
         refused: RefCell::default(),
     });
@@ -272,6 +290,7 @@ struct Me {
     wake_sender: Notify,
     tls: Tls,
     traffic: Arc<Traffic>,
+    checks: Option<Rc<Checks<RepairClient>>>,
     /// Members of the other kind or of another cluster, which the log has been told of.
     others: RefCell<BTreeSet<NodeId>>,
     /// Why TLS refused whom, as far as the log has been told.
@@ -433,7 +452,9 @@ async fn receive(me: &Me, stream: TcpStream, tls: bool, received: &mpsc::Sender<
         return peer_pages::serve(first, stream, me.who.cluster_id, membership).await.map_err(std::io::Error::other);
     }
     let (read, write) = tokio::io::split(stream);
-    let (preface, hello, mut frames) = greeting(first, read).await?;
+    // Such a connection is admitted by the same rules as one for Raft.
+    let checks = me.checks.as_ref().filter(|_| first == repair::PREFACE);
+    let (preface, hello, mut frames) = greeting(if checks.is_some() { Preface::Member.bytes() } else { first }, read).await?;
     if preface == Preface::Members {
         return answer_members(me, write).await;
     }
@@ -473,6 +494,9 @@ async fn receive(me: &Me, stream: TcpStream, tls: bool, received: &mpsc::Sender<
                 );
             }
             return refuse(format!("{:016x} is not authenticated", hello.from.0));
+        }
+        if let Some(checks) = checks {
+            return repair::answer(checks, &frame.head, write).await;
         }
         let traffic = traffic.get_or_insert_with(|| me.traffic.of(hello.from));
         traffic.received(HEADER_BYTES + frame.head.len() + frame.payload.len());

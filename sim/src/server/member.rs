@@ -6,7 +6,7 @@ use crate::os::net::{self, Packet};
 use crate::os::{self, Host, random, random_ms};
 use brickraft_driver::task::{sleep, spawn};
 use brickraft_engine::io::sim::SimDisk;
-use brickraft_engine::kv::Store;
+use brickraft_engine::kv::{Store, StoreError};
 use brickraft_engine::member::driver::{DriverError, Transport, run_notified};
 use brickraft_engine::member::{Clock, MemberConfig, MemberCore, MemberHandle, PeerMessage, Start};
 use brickraft_engine::types::NodeId;
@@ -41,8 +41,8 @@ pub enum Speed {
 
 /// A member's log and store.
 pub struct DataDir {
-    log: SimDisk,
-    store: [StoreFile; 3],
+    pub(super) log: SimDisk,
+    pub(super) store: [StoreFile; 3],
 }
 
 impl DataDir {
@@ -53,6 +53,27 @@ impl DataDir {
     /// A copy as of this moment, as a snapshot of the file system would make it.
     pub fn backup(&self) -> Self {
         Self { log: self.log.fork(random(0..u64::MAX)), store: self.store.each_ref().map(StoreFile::fork) }
+    }
+
+    pub(super) fn open_store(&self) -> Result<Store, StoreError> {
+        let [tables, checksums, history] = self.store.clone();
+        Store::with_backends(tables, checksums, history, 1 << 20)
+    }
+
+    /// Flips so many bits in each file of the store.
+    pub fn rot_store(&self, bits: usize) {
+        self.store.iter().for_each(|file| (0..bits).for_each(|_| file.rot()));
+    }
+
+    /// Removes the log's segments, or damages their headers.
+    pub fn spoil_log(&self, removes: bool) {
+        drop(self.log.open());
+        for name in self.log.names() {
+            match self.log.content(&name) {
+                Some(content) if !removes && !content.is_empty() => self.log.flip_bit(&name, random(0..16), 0),
+                _ => self.log.remove_file(&name),
+            }
+        }
     }
 
     /// Takes the files away from a process that has died.
@@ -66,7 +87,7 @@ impl DataDir {
 }
 
 /// Small bounds, so that a short run has checkpoints, new segments and snapshots.
-fn config(id: NodeId, members: usize) -> MemberConfig {
+pub(super) fn config(id: NodeId, members: usize) -> MemberConfig {
     // A large pool is there to measure the defaults, and its volume is created by one large entry.
     if members > super::SERVERS {
         let wal = WalConfig { segment_bytes: 2 << 20, log_id: 7, ..WalConfig::default() };
@@ -91,8 +112,8 @@ pub fn open(
     peers: &BTreeMap<NodeId, Host>,
     (dir, speed): (&DataDir, Rc<Cell<Speed>>),
 ) -> (MemberHandle, impl Future<Output = Result<(), DriverError>> + use<>) {
-    let (clock, log, [tables, checksums, history]) = (Clock::start(), dir.log.clone(), dir.store.clone());
-    let store = Arc::new(Store::with_backends(tables, checksums, history, 1 << 20).expect("the store opens after every fault"));
+    let (clock, log) = (Clock::start(), dir.log.clone());
+    let store = Arc::new(dir.open_store().expect("the store opens after every fault"));
     log.set_manual(false);
     let core = MemberCore::open(config(id, peers.len()), start, log.open(), store.clone(), clock.now(), brickraft_driver::random());
     let core = core.expect("the member opens after every fault");

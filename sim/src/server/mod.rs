@@ -5,6 +5,7 @@ mod disks;
 mod link;
 pub mod member;
 pub mod network;
+pub mod repair;
 mod store_disk;
 
 use crate::checks::{every_task_ends, require};
@@ -139,10 +140,16 @@ impl Server {
     async fn run_member(self: Rc<Self>, stop: Rc<Notify>) {
         let peers: BTreeMap<NodeId, Host> = self.founders.ids().zip((FIRST_HOST..).map(Host)).collect();
         let start = Start::Founder(self.founders.clone());
+        if repair::ENABLED.get() {
+            repair::make_whole(self.id, &start, &peers, &self.data_dir).await;
+        }
         let (handle, run) = member::open(self.id, start, &peers, (&self.data_dir.borrow(), self.log_speed.clone()));
         self.running.borrow_mut().as_mut().expect("it runs").member = Some(handle.clone());
         spawn(keys::run(handle.clone(), self.key_clients.clone()));
-        let parts = self.parts(handle.clone());
+        if repair::ENABLED.get() {
+            repair::start_checks(handle.clone(), &peers);
+        }
+        let (parts, store) = (self.parts(handle.clone()), Arc::downgrade(handle.store()));
         os::spawn_loop(os::current_process(), "management", async move {
             let admin = Admin::start(parts);
             tokio::select! {
@@ -155,7 +162,8 @@ impl Server {
             os::spawn_loop(os::current_process(), "main", async move { handle.stop().await });
         });
         let ended = run.await;
-        require!(ended.is_ok(), "server {} has failed: {ended:?}", self.index);
+        let is_damaged = repair::ENABLED.get() && store.upgrade().is_some_and(|store| store.damage().is_some());
+        require!(ended.is_ok() || is_damaged, "server {} has failed: {ended:?}", self.index);
     }
 
     fn parts(&self, member: MemberHandle) -> Parts {

@@ -1,6 +1,6 @@
 //! A file of the key-value store. What is not synced survives a power cut in part, sector by sector.
 
-use crate::os::chance;
+use crate::os::{chance, random};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -60,6 +60,14 @@ impl StoreFile {
     /// An independent copy.
     pub fn fork(&self) -> Self {
         Self(Arc::new(Mutex::new(self.lock().clone())))
+    }
+
+    /// Flips a bit, mostly near the start of a page, where its content is.
+    pub fn rot(&self) {
+        let State { current, synced } = &mut *self.lock();
+        let Some(&number) = synced.pages.keys().nth(random(0..synced.pages.len().max(1))) else { return };
+        let (at, bit) = (random(0..if chance(0.7) { SECTOR } else { PAGE }), 1 << random(0..8_u8));
+        [current, synced].into_iter().for_each(|image| image.page_mut(number)[at] ^= bit);
     }
 
     /// Loses some of what was not synced.

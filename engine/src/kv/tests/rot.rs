@@ -60,7 +60,7 @@ fn a_page_that_rots_in_a_running_store_stops_it() {
             continue;
         }
         refused += 1;
-        assert!(store.damage().is_some_and(|text| text.contains(&format!("offset {}", offset / PAGE * PAGE))));
+        assert!(store.damage_report().is_some_and(|text| text.contains(&format!("offset {}", offset / PAGE * PAGE))));
         drop(store);
         assert!(disk.lock().volatile[CHECKSUMS].is_empty(), "so the next start verifies all pages");
         // It succeeds if the damaged byte is not in use.
@@ -89,4 +89,65 @@ fn a_start_reads_the_whole_file_only_if_the_checksums_do_not_fit() {
         assert!(scans(&disk));
         assert!(!scans(&disk.after_power_cut()), "they were saved again");
     }
+}
+
+#[test]
+fn a_scrub_finds_rot_behind_the_cache_and_in_history() {
+    let (files, _) = files(300);
+    let places = |file: usize| targets(&files[file]).into_iter().map(move |offset| (file, offset));
+    let mut found = [0; 3];
+    for (file, offset) in places(TABLES).chain(places(HISTORY)) {
+        let disk = Disk::of(files.clone());
+        let store = disk.open();
+        store.scrub().unwrap();
+        disk.lock().volatile[file][offset] ^= 1;
+        if let Err(e) = store.scrub() {
+            assert!(e.is_damage() && store.damage().is_some(), "{e}");
+            found[file] += 1;
+        } else {
+            // So nothing needs that place.
+            assert!(content(&Disk::of(disk.lock().volatile.clone()).open()).is_ok(), "file {file}, offset {offset}");
+        }
+    }
+    assert!(found[TABLES] > 10 && found[HISTORY] > 3, "{found:?}");
+}
+
+#[test]
+fn a_scrub_of_real_files_is_not_misled_by_writes_and_finds_rot() {
+    use std::os::unix::fs::FileExt as _;
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(&dir.path().join("kv.redb"), 4 << 20).unwrap();
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for round in 0..20 {
+                (0..100).for_each(|i| drop(run(&store, put(&format!("key-{i:04}"), &format!("{round:0300}")))));
+                run(&store, Command::Compact { keyspace: U, revision: store.revision(U) });
+                if round % 5 == 4 { store.defragment().unwrap() } else { store.checkpoint().map(drop).unwrap() }
+            }
+        });
+        while !writer.is_finished() {
+            store.scrub().unwrap();
+        }
+    });
+    store.scrub().unwrap();
+    let newest = std::fs::read_dir(dir.path().join("kv.history")).unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
+    let file = std::fs::File::options().write(true).open(newest).unwrap();
+    file.write_all_at(&vec![1; file.metadata().unwrap().len() as usize], 0).unwrap();
+    assert!(store.scrub().unwrap_err().is_damage());
+}
+
+#[test]
+fn hashes_cover_values_whose_history_is_compacted() {
+    let hashes = ["a", "b"].map(|value| {
+        let store = LossyDisk::default().open();
+        run(&store, put("key", &value.repeat(500)));
+        let (_, revisions) = store.revisions();
+        let before = store.hash_content(revisions).unwrap();
+        run(&store, Command::Compact { keyspace: U, revision: store.revision(U) });
+        store.checkpoint().unwrap();
+        run(&store, put("key", "later"));
+        assert_eq!(store.hash_content(revisions).unwrap(), before);
+        (before, store.hash_kv(U, Revision(0)).unwrap().0)
+    });
+    assert!(hashes[0].0 != hashes[1].0 && hashes[0].1 != hashes[1].1);
 }

@@ -100,6 +100,8 @@ pub fn member_dir(data_dir: &Path) -> PathBuf {
 pub const STORE: &str = "kv.redb";
 /// See [`STORE`].
 pub const LOG: &str = "log";
+/// The members' addresses in [`member_dir`], which a member saves once it has run.
+pub const PEERS: &str = "peers.json";
 
 /// Whether there is a member in this directory already, or one on its way into a cluster. A start that failed before it made anything, a port
 /// being in use perhaps, left none: the next one's flags may be better.
@@ -107,7 +109,7 @@ pub const LOG: &str = "log";
 pub fn is_member(data_dir: &Path) -> bool {
     // What cannot be looked at may well be there.
     let is_there = |path: PathBuf| !path.symlink_metadata().is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound);
-    is_there(path(data_dir)) || [STORE, LOG].iter().any(|name| is_there(member_dir(data_dir).join(name)))
+    is_there(path(data_dir)) || [STORE, LOG, PEERS].iter().any(|name| is_there(member_dir(data_dir).join(name)))
 }
 
 /// Writes the file, durably.
