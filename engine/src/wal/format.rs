@@ -71,11 +71,11 @@ impl SegmentHeader {
         if b.len() < 44 || b[..8] != SEGMENT_MAGIC {
             return SegmentHeaderRead::Garbage;
         }
-        if u32_at(b, 8) != LOG_VERSION {
-            return SegmentHeaderRead::Version(u32_at(b, 8));
-        }
         if crc32fast::hash(&b[..40]) != u32_at(b, 40) {
             return SegmentHeaderRead::Garbage;
+        }
+        if u32_at(b, 8) != LOG_VERSION {
+            return SegmentHeaderRead::Version(u32_at(b, 8));
         }
         SegmentHeaderRead::Valid(Self { log_id: u64_at(b, 16), segment: u64_at(b, 24), segment_bytes: u64_at(b, 32) })
     }

@@ -84,9 +84,14 @@ fn segment_headers() {
     let copy = intact.fork(1);
     copy.flip_bit(&first, 20, 1);
     assert!(matches!(open(&copy), Err(WalError::Damaged { file, offset: 0, .. }) if file == first));
-    // Another version.
+    // Another version has a valid checksum.
     let copy = intact.fork(1);
     copy.flip_bit(&first, 9, 1);
+    assert!(matches!(open(&copy), Err(WalError::Damaged { offset: 0, .. })));
+    let mut content = copy.content(&first).expect("a segment");
+    let checksum = crc32fast::hash(&content[..40]);
+    content[40..44].copy_from_slice(&checksum.to_le_bytes());
+    copy.set_content(&first, content);
     assert!(matches!(open(&copy), Err(WalError::Version { found: 513, expected: 1, .. })));
     // Of the prepared one: made again.
     let copy = intact.fork(1);
