@@ -11,7 +11,7 @@
 //! | `apply.rs`, `auth/`, `alarm.rs` | commands on the state in memory; `txn.rs` comparisons, and transactions that only read |
 //! | `overlay.rs` | what was applied since the last checkpoint; `keys.rs` its keys by their hashes, `order.rs` in order, `pieces.rs` what grows without moving |
 //! | `base.rs` | the file as the last checkpoint left it; `known.rs` the numbers of what the last ones wrote |
-//! | `read.rs` | key spaces over both, at any revision, for readers and in the midst of a transaction alike; `table.rs` the same for tables without revisions (leases and their like); `pages.rs` ranges in portions |
+//! | `read.rs` | key spaces over both, at any revision, for readers and in the midst of a transaction alike; `table.rs` the same for tables without revisions (leases and their like); `pages.rs` ranges in portions, `remainders.rs` the counts of lists that clients read in pages |
 //! | `fold.rs` | the checkpoint |
 //! | `current.rs` | the file's living keys; `block.rs` + `runs.rs` its index of superseded versions; `history.rs` + `segments.rs` history beside it |
 //! | `store.rs` | the face: open, apply, checkpoint, reads; `tally.rs` counts them |
@@ -122,7 +122,7 @@
 //!   each checkpoint. (etcd rescans all keys at each compaction.)
 //! - The pair before a change is read for its event only if a watcher in step wants it.
 //! - Sorting works on light records and loads values for what is returned. Exact counts walk the range (etcd does too, in
-//!   memory).
+//!   memory), once for a list that is read in pages.
 //!
 //! # Measured
 //!
@@ -174,6 +174,7 @@ mod page_sums;
 mod pages;
 mod pieces;
 mod read;
+mod remainders;
 mod runs;
 pub(crate) mod scrub;
 mod segments;

@@ -322,6 +322,11 @@ impl<'t> View<'t> {
 
     /// etcd's Range. Sorting and filters work on light records; values are loaded for what is returned.
     pub(super) fn range(&self, r: &RangeRequest) -> Result<RangeResponse, ReadError> {
+        self.range_with_count(r, None)
+    }
+
+    /// The same. If the number of keys in the range is `known`, it stops at the limit.
+    pub(super) fn range_with_count(&self, r: &RangeRequest, known: Option<u64>) -> Result<RangeResponse, ReadError> {
         self.check_revision(r.revision)?;
         let limit = if r.limit == 0 { usize::MAX } else { usize::try_from(r.limit).unwrap_or(usize::MAX) };
         let now = r.revision.0 == 0 || r.revision.0 == self.revision;
@@ -338,7 +343,7 @@ impl<'t> View<'t> {
         };
         let values = (!r.keys_only && sorted && !filtered) || r.sort_target == SortTarget::Value;
         let filter = |kv: &KeyValue| passes(r, kv);
-        let wanted = Wanted { values, reverse, hits_max, counted: true, filter: &filter };
+        let wanted = Wanted { values, reverse, hits_max, counted: known.is_none(), filter: &filter };
         let span = Span::new(&r.key, &r.range_end);
         let at = if now { self.revision } else { r.revision.0 };
         let (mut hits, count) = self.scan(span, at, &wanted)?;
@@ -356,7 +361,7 @@ impl<'t> View<'t> {
             }
             kvs.push(hit.kv);
         }
-        Ok(RangeResponse { kvs, more, count })
+        Ok(RangeResponse { kvs, more, count: known.unwrap_or(count) })
     }
 
     /// Every version that is visible at `at`, with its value, in order.

@@ -20,6 +20,7 @@ use super::known::Known;
 use super::outcomes::Outcomes;
 use super::overlay::{Changes, Overlay};
 use super::read::{Layer, View};
+use super::remainders::Remainders;
 use super::segments::{OneFile, SegmentFiles, Storage};
 use super::snapshot::{RestoreWriter, SnapshotReader};
 use super::table::{OwnedRows, Rows};
@@ -155,6 +156,7 @@ pub(super) struct Inner {
     /// The keys of all leases as they were before the long batch that is being applied.
     attached_before: Mutex<Option<Arc<OwnedRows>>>,
     pub(super) outcomes: Mutex<Outcomes>,
+    remainders: Remainders,
     /// Of the user's key space.
     tally: Tally<AtomicU64>,
     pub(super) restoring: AtomicBool,
@@ -206,6 +208,7 @@ impl Inner {
         let _turn = lock(&self.writer);
         self.auth_mark.store(auth.mark(), Ordering::Release);
         *lock(&self.layers) = Layers { recent: Arc::default(), frozen: None, base, state, alarms, auth, membership };
+        self.remainders.clear();
         self.recent_bytes.store(0, Ordering::Relaxed);
         Ok(())
     }
@@ -336,6 +339,7 @@ impl Store {
             may_block: AtomicBool::new(false),
             attached_before: Mutex::new(None),
             outcomes: Mutex::default(),
+            remainders: Remainders::default(),
             tally: Tally::default(),
             restoring: AtomicBool::new(false),
             broken: AtomicBool::new(false),
@@ -612,7 +616,7 @@ impl Store {
         super::check::check_range(request)?;
         self.count_reads(keyspace, 1);
         let reading = self.reading(keyspace);
-        Ok((reading.view().range(request)?, reading.revision()))
+        Ok((self.inner.remainders.range(keyspace, &reading, request)?, reading.revision()))
     }
 
     /// Counts reads that were asked for together.

@@ -5,6 +5,7 @@ mod crash;
 mod defragment;
 mod history;
 mod layers;
+mod lists;
 mod model;
 mod rot;
 mod semantics;
