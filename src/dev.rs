@@ -72,6 +72,7 @@ pub fn run(args: &Args, json_output: bool) -> Result<()> {
 struct Running {
     /// Its index in [`MEMBERS`].
     index: usize,
+    config: ServerConfig,
     node: Node,
 }
 
@@ -85,7 +86,7 @@ fn start_members(members: &[ServerConfig]) -> Result<Vec<Running>> {
     });
     for (index, (config, node)) in members.iter().zip(started).enumerate() {
         match node {
-            Ok(node) => running.push(Running { index, node }),
+            Ok(node) => running.push(Running { index, config: config.clone(), node }),
             Err(e) if e.is::<Removed>() => eprintln!("{} was removed from the cluster and is not started", MEMBERS[index]),
             Err(e) => return Err(e.context(format!("start {} in {}", config.name, config.data_dir.display()))),
         }
@@ -261,7 +262,12 @@ fn serve(args: &Args, dir: &Path, mount_dir: Option<&Path>, stop: &Stop, running
                 removed.node.stop();
             }
             Some((at, Ended::Restart)) => {
-                break Err(anyhow::anyhow!("{} has to restart; run this command again", MEMBERS[running[at].index]));
+                let Running { index, config, node } = running.remove(at);
+                node.stop();
+                match Node::start(&config) {
+                    Ok(node) => running.insert(at, Running { index, config, node }),
+                    Err(e) => break Err(e.context(format!("restart {}; run this command again", MEMBERS[index]))),
+                }
             }
             Some((_, Ended::Stopped)) => break Ok(()),
         }

@@ -17,6 +17,9 @@ use std::time::{Duration, Instant};
 /// A start waits so long for its URLs to be known.
 const INTRODUCTION: Duration = Duration::from_secs(5);
 
+/// Is set in a process that [`restart`] has executed.
+const RESTARTED: &str = "BRICKRAFT_RESTARTED";
+
 /// Starts the node. That can wait long for other members, so a signal meanwhile exits at once: nothing needs a clean shutdown yet.
 fn start(config: &ServerConfig, schedule: Schedule, signals: &Stop) -> Result<Node> {
     let (started, signals) = (Arc::new(AtomicBool::new(false)), signals.clone());
@@ -37,6 +40,8 @@ fn start(config: &ServerConfig, schedule: Schedule, signals: &Stop) -> Result<No
 pub(crate) fn run(config: &ServerConfig, schedule: Schedule) -> Result<()> {
     // Once an upgrade has replaced the file, the kernel reports a path that does not exist.
     let program = std::env::current_exe().context("find the path of this executable");
+    // The flag was meant for the start that a person gave. By now the cluster may have other members again.
+    let config = &ServerConfig { force_new_cluster: config.force_new_cluster && std::env::var_os(RESTARTED).is_none(), ..config.clone() };
     let signals = Stop::install()?;
     if config.listen_brick.is_some() {
         bound_start_up()?;
@@ -126,5 +131,5 @@ fn restart(program: &Path) -> Result<()> {
     if let Some(name) = args.next() {
         command.arg0(name);
     }
-    Err(command.args(args).exec()).context("restart the server")
+    Err(command.args(args).env(RESTARTED, "1").exec()).context("restart the server")
 }

@@ -164,6 +164,7 @@ impl ServerFlags {
     }
 
     pub(super) fn config(&self) -> Result<ServerConfig> {
+        self.checks.schedule()?;
         self.unused.check()?;
         ensure!(
             !self.discovery.is_given() || self.initial_cluster.is_empty() || is_member(&self.data_dir),

@@ -59,7 +59,7 @@ fn tell(members: &[ServerConfig], now: &Whereabouts, stop: &Stop) -> Result<()> 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start a runtime")?;
     let told = runtime.block_on(async {
         let mut moved = Vec::new();
-        for Running { index, node } in &running {
+        for Running { index, node, .. } in &running {
             let status = node.member().last_status();
             let mut info = status.membership.info(status.id).cloned().unwrap_or_default();
             let url = &members[*index].listen_peer[0];
@@ -87,7 +87,7 @@ fn tell(members: &[ServerConfig], now: &Whereabouts, stop: &Stop) -> Result<()> 
             }
         }
         // A member that stopped before it has applied the changes would open its bricks in the old place at its next start.
-        for Running { index, node } in &running {
+        for Running { index, node, .. } in &running {
             while let Err(e) = node.member().read_index().await {
                 ensure!(!stop.wanted(), "stopped before it was ready");
                 ensure!(started.elapsed() < UP, "{} did not catch up: {e}", MEMBERS[*index]);

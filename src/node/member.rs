@@ -99,6 +99,7 @@ async fn open(
     removal::check(&config.data_dir)?;
     let files = MemberDir(join::member_dir(&config.data_dir));
     files.restore_identity()?;
+    let is_empty = !join::is_member(&config.data_dir);
     let read = (config.client_tls.stamp(), config.peer_tls.stamp());
     let peer_tls = tls_for_peers(config)?;
     let found;
@@ -132,6 +133,10 @@ async fn open(
     let who = Who { cluster_id, id, kind: config.kind() };
     let tls = Tls { told: peer_tls.clone(), pool: keys.as_ref().map(|keys| keys.pool().clone()) };
     let opening = Opening { config: member_config, start: plan.start, clock, who, tls, addresses: plan.addresses };
+    // A server with bricks may have lost its certificate too, and needs its ports in order to be probed again.
+    if is_empty && config.listen_brick.is_none() {
+        files.notice_emptied(&plan.identity, &opening).await?;
+    }
     let mut ports = Some(bind(config).await?);
     // A refill can take long: clients and peers are refused meanwhile, so that they turn to other members.
     let core = files.open(&opening, || ports = None).await?;

@@ -2,17 +2,18 @@
 //!
 //! Nothing is removed before a new store is complete. A marker says what is being replaced, so a crash makes the next start begin again.
 
-use super::data_dir::replace_file;
+use super::data_dir::{free_name, replace_file};
 use super::join::{LOG, PEERS, STORE};
+use super::removal::Removed;
 use anyhow::{Context as _, Result, anyhow};
 use brickraft_engine::io::background::BackgroundIo;
+use brickraft_engine::kv::types::Keyspace;
 use brickraft_engine::kv::{Damage, Store, StoreError};
 use brickraft_engine::member::identity::{Identity, IdentityError};
 use brickraft_engine::member::repair::{LogState, Refilled, refill};
 use brickraft_engine::member::{Clock, MemberConfig, MemberCore, OpenError, Start};
-use brickraft_engine::raft::Membership;
 use brickraft_engine::types::NodeId;
-use brickraft_net::peers::{self, Addresses, PeerAddress, RepairClient, Tls, Who};
+use brickraft_net::peers::{self, Addresses, MembersAnswer, PeerAddress, RepairClient, Tls, Who};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -56,6 +57,34 @@ struct Marker {
     cause: String,
 }
 
+impl Marker {
+    /// For a member that cannot be opened; `None` if that is not because of damage.
+    fn of(error: &anyhow::Error) -> Option<Self> {
+        let action = match (error.downcast_ref::<OpenError>(), error.downcast_ref::<StoreError>()) {
+            (Some(e), _) if e.is_log_damage() => Action::ReplaceStoreAndLog,
+            (Some(e), _) if e.is_damage() => Action::ReplaceStore,
+            (_, Some(e)) if e.is_damage() => Action::ReplaceStore,
+            _ => return None,
+        };
+        // The engine's advice is for programs that have no refill.
+        let text = error.to_string();
+        let cause = text.split("remove this member's data").next().unwrap_or_default().trim_end_matches(", or ");
+        Some(Self { action, cause: cause.trim_end_matches([' ', ';', ':']).into() })
+    }
+
+    /// The error of a member that nobody can refill.
+    fn advice(&self) -> anyhow::Error {
+        let salvage =
+            "\n- start it once with --force-new-cluster, which keeps its store and loses the latest writes, as a rule those of 30 s";
+        anyhow!(
+            "{}\nThis member knows no other member to refill it from. If it has any, run `brickraft member replace` there. Otherwise:\n\
+             - restore a backup with `brickraft snapshot restore FILE --data-dir NEW`, and start on that directory{}",
+            self.cause,
+            if self.action == Action::ReplaceStoreAndLog { salvage } else { "" }
+        )
+    }
+}
+
 /// The content of [`PEERS`].
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SavedPeers {
@@ -90,10 +119,6 @@ fn move_store(from: &Path, to: &Path) -> Result<()> {
     sync(to).and_then(|()| sync(from))
 }
 
-fn is_damage(error: &anyhow::Error) -> bool {
-    error.downcast_ref().is_some_and(OpenError::is_damage) || error.downcast_ref().is_some_and(StoreError::is_damage)
-}
-
 /// A member's directory.
 #[derive(Clone, Debug)]
 pub(super) struct MemberDir(pub PathBuf);
@@ -123,6 +148,14 @@ impl MemberDir {
 
     fn saved_peers(&self) -> Option<SavedPeers> {
         serde_json::from_slice(&fs::read(self.0.join(PEERS)).ok()?).ok()
+    }
+
+    /// For an empty directory. If the others know that this member has run, it has lost its data, and must not vote as if it were new.
+    pub(super) async fn notice_emptied(&self, identity: &Identity, opening: &Opening) -> Result<()> {
+        let answer = latest_members(opening, &opening.addresses).await;
+        let has_run = answer.is_some_and(|answer| answer.membership.info(opening.who.id).is_some_and(|me| !me.client_urls.is_empty()));
+        // With this file, the missing store counts as damage.
+        if has_run { self.save_peers(identity, &opening.addresses) } else { Ok(()) }
     }
 
     /// Writes the identity file again if it is damaged or missing, and a copy is there.
@@ -179,22 +212,46 @@ impl MemberDir {
             Some(marker) if marker.action == Action::ReplaceStoreAndLog || (marker.action != Action::Verify && !is_forced) => marker,
             marker => match self.open_as_it_is(opening, marker.is_some()) {
                 Ok(core) => return marker.map_or(Ok(()), |_| self.remove_marker()).map(|()| core),
-                Err(e) if is_damage(&e) => Marker { action: Action::ReplaceStore, cause: e.to_string() },
-                Err(e) => return Err(anyhow!("{e:#}")),
+                Err(e) => Marker::of(&e).ok_or_else(|| anyhow!("{e:#}"))?,
             },
         };
         let addresses = self.saved_peers().map_or_else(|| opening.addresses.clone(), SavedPeers::addresses);
-        if is_forced || addresses.keys().all(|id| *id == opening.who.id) {
-            let advice = "restore a backup with `brickraft snapshot restore FILE --data-dir NEW`, and start on that directory";
-            return Err(anyhow!("{}\nThere is no other member to refill this one from: {advice}", marker.cause));
+        if is_forced && marker.action == Action::ReplaceStoreAndLog {
+            self.give_log_up(opening, &marker).with_context(|| marker.cause.clone())?;
+        } else if is_forced || addresses.keys().all(|id| *id == opening.who.id) {
+            return Err(marker.advice());
+        } else {
+            tracing::error!(
+                cause = marker.cause,
+                "this member's data is damaged; it refills itself from the other members. Check its disk"
+            );
+            before_refill();
+            self.replace(opening, marker, addresses).await?;
         }
-        tracing::error!(cause = marker.cause, "this member's data is damaged; it refills itself from the other members. Check its disk");
-        before_refill();
-        self.replace(opening, marker, addresses).await?;
         self.open_as_it_is(opening, false)
     }
 
-    fn open_as_it_is(&self, opening: &Opening, scrubs: bool) -> Result<MemberCore<BackgroundIo>> {
+    /// Gives the store a new log, for `--force-new-cluster`. The old segments get other names.
+    fn give_log_up(&self, opening: &Opening, marker: &Marker) -> Result<()> {
+        let store = self.open_store(true)?;
+        self.write_marker(marker)?;
+        let log = self.log()?;
+        for path in fs::read_dir(self.0.join(LOG))?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()? {
+            if path.extension().is_some_and(|extension| extension == "log") {
+                fs::rename(&path, free_name(&path, ".damaged"))?;
+            }
+        }
+        Refilled::from_own(&store).replace_log(log, opening.config.wal.clone())?;
+        let revision = store.revision(Keyspace::User).0;
+        tracing::error!(
+            cause = marker.cause,
+            revision,
+            "--force-new-cluster: the log is given up; all writes after this revision are lost"
+        );
+        self.remove_marker()
+    }
+
+    fn open_store(&self, scrubs: bool) -> Result<Store> {
         let path = self.0.join(STORE);
         // If its log is gone too, it would pass for a new member, and forget its votes. Opening an empty store removes the history files.
         if self.0.join(PEERS).exists() && path.metadata().map_or_else(|e| e.kind() == ErrorKind::NotFound, |file| file.len() == 0) {
@@ -204,20 +261,30 @@ impl MemberDir {
         if scrubs {
             store.scrub()?;
         }
+        Ok(store)
+    }
+
+    fn open_as_it_is(&self, opening: &Opening, scrubs: bool) -> Result<MemberCore<BackgroundIo>> {
+        let store = self.open_store(scrubs)?;
         let Opening { config, start, clock, .. } = opening;
         Ok(MemberCore::open(config.clone(), start.clone(), self.log()?, Arc::new(store), clock.now(), rand::random())?)
     }
 
     async fn replace(&self, opening: &Opening, mut marker: Marker, addresses: Addresses) -> Result<()> {
         let wal = &opening.config.wal;
-        let log = if marker.action == Action::ReplaceStoreAndLog { LogState::Lost } else { LogState::read(self.log()?, wal.clone())? };
+        let mut log = LogState::read(self.log()?, wal.clone())?;
+        if marker.action == Action::ReplaceStoreAndLog && log != LogState::Lost {
+            // Only the store shows that the log has lost its end, and the store may be deleted to make room.
+            self.write_marker(&marker)?;
+            log = LogState::Lost;
+        }
         let refilled = self.receive(opening, log, addresses).await?;
         if marker.action == Action::SetStoreAside {
             let aside = self.0.join(DIVERGED);
             remove(&aside)?;
             fs::create_dir(&aside).with_context(|| format!("create {}", aside.display()))?;
             move_store(&self.0, &aside)?;
-            tracing::warn!("the store that differed was moved to {}, and can be deleted", aside.display());
+            tracing::warn!("the store that differed was moved to {}; it may hold writes that the others lack", aside.display());
         }
         marker.action = if log == LogState::Lost { Action::ReplaceStoreAndLog } else { Action::ReplaceStore };
         self.write_marker(&marker)?;
@@ -236,7 +303,12 @@ impl MemberDir {
         let mut reported = String::new();
         loop {
             let began = Instant::now();
-            let current = current_members(opening, known.borrow().clone()).await;
+            let addresses = known.borrow().clone();
+            let answer = latest_members(opening, &addresses).await;
+            if answer.as_ref().is_some_and(|answer| answer.has_leader && !answer.membership.contains(opening.who.id)) {
+                return Err(Removed::new(opening.who.id, self.0.parent().unwrap_or(&self.0)).into());
+            }
+            let current = answer.map(|answer| answer.membership);
             known.send_modify(|known| known.extend(current.iter().flat_map(super::member::addresses)));
             let sources = current.map_or_else(|| Vec::from_iter(known.borrow().keys().copied()), |members| members.ids().collect());
             remove(&dir)?;
@@ -257,9 +329,9 @@ impl MemberDir {
 }
 
 /// The latest membership that one of these members knows. It may have changed while this one was down.
-async fn current_members(opening: &Opening, addresses: Addresses) -> Option<Membership> {
-    let others = addresses.iter().filter(|(id, _)| **id != opening.who.id);
-    let answers = futures_util::future::join_all(others.map(|(_, address)| peers::ask_members(address, opening.tls.told.as_ref()))).await;
-    let ours = answers.into_iter().flatten().filter(|answer| answer.cluster_id == opening.who.cluster_id);
-    ours.max_by_key(|answer| answer.applied).map(|answer| answer.membership)
+async fn latest_members(Opening { who, tls, .. }: &Opening, addresses: &Addresses) -> Option<MembersAnswer> {
+    let others = addresses.iter().filter(|(id, _)| **id != who.id);
+    let answers = futures_util::future::join_all(others.map(|(_, address)| peers::ask_members(address, tls.told.as_ref()))).await;
+    let ours = answers.into_iter().flatten().filter(|answer| answer.cluster_id == who.cluster_id);
+    ours.max_by_key(|answer| answer.applied)
 }

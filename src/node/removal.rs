@@ -4,7 +4,7 @@
 use super::join::member_dir;
 use anyhow::{Context, Result};
 use brickraft_engine::member::{MemberHandle, MemberStatus};
-use brickraft_engine::types::Index;
+use brickraft_engine::types::{Index, NodeId};
 use brickraft_management::node::url::peer_address;
 use brickraft_net::peers::{self, Kind, PeerTls, Who};
 use std::path::{Path, PathBuf};
@@ -15,6 +15,16 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct Removed(String);
+
+impl Removed {
+    pub(super) fn new(id: NodeId, data_dir: &Path) -> Self {
+        Self(format!(
+            "the member {:016x} has been permanently removed from the cluster; the data-dir used by this member must be removed: {}",
+            id.0,
+            data_dir.display()
+        ))
+    }
+}
 
 /// How long a member may be without a leader before it asks the others whether it still belongs.
 const ASK_AFTER: Duration = Duration::from_secs(3);
@@ -89,11 +99,7 @@ pub async fn watch(member: MemberHandle, who: Who, data_dir: PathBuf, tls: Optio
     }
     // A member that learns of its removal by applying it lets its last answers out.
     tokio::time::sleep(LOOK).await;
-    let text = format!(
-        "the member {:016x} has been permanently removed from the cluster; the data-dir used by this member must be removed: {}",
-        who.id.0,
-        data_dir.display()
-    );
+    let Removed(text) = Removed::new(who.id, &data_dir);
     tracing::error!("{text}");
     if let Err(e) = std::fs::write(marker(&data_dir), &text) {
         tracing::warn!(%e, "cannot record the member's removal");

@@ -15,7 +15,7 @@ const OFTEN: &str = "--corrupt-check-time=1s";
 /// Each member has `account` in its tables, and `large` in its history files once it has been stopped.
 fn cluster(count: usize) -> Servers {
     let s = Servers::cluster(count);
-    s.ctl_in_time(0, &["put", "large", &"history ".repeat(1000)]);
+    s.ctl_in_time(0, &["put", "large", &"history ".repeat(2000)]);
     s.ctl_in_time(0, &["put", "account", "balance=1000"]);
     (0..count).for_each(|i| s.wait_keys(i, "account", 1));
     s
@@ -53,11 +53,17 @@ fn balance(s: &Servers, i: usize) -> String {
     s.ctl_in_time(i, &["get", "account", "--print-value-only"]).trim().to_owned()
 }
 
-/// Gives a stopped member another value in place of the entry that the others apply next, with valid checksums.
+/// Gives a stopped member another value in place of its last entry, with valid checksums.
 fn diverge(s: &mut Servers, i: usize, through: usize) {
+    let path = s.data(i).join("member/kv.redb");
     s.stop(i);
+    let earlier = fs::read(&path).expect("read");
+    s.start(i, &[]);
     s.ctl_in_time(through, &["put", "account", "balance=1000"]);
-    let store = Store::open(&s.data(i).join("member/kv.redb"), 1 << 20).expect("open");
+    balance(s, i);
+    s.stop(i);
+    fs::write(&path, earlier).expect("write");
+    let store = Store::open(&path, 1 << 20).expect("open");
     let (index, term) = store.applied();
     let put = PutRequest { key: "account".into(), value: "balance=0".into(), ..PutRequest::default() };
     store
@@ -180,8 +186,64 @@ fn a_lone_member_with_a_rotten_value_stops_and_says_how_to_restore() {
         assert!(!read.status.success(), "{}", text(&read.stdout));
         let mut server = s.daemons.remove(&0).expect("it was started");
         assert!(!server.ended_well(PATIENCE));
-        assert!(server.log().contains("no other member to refill this one from: restore a backup"), "{}", server.log());
+        assert!(server.log().contains("restore a backup with"), "{}", server.log());
     }
+}
+
+#[test]
+fn a_log_that_has_lost_its_end_is_refused_until_a_new_cluster_is_forced() {
+    let mut s = cluster(1);
+    s.stop(0);
+    let segment = files(&s.data(0).join("member/log")).into_iter().min().expect("a segment");
+    let from = memchr::memmem::find(&fs::read(&segment).expect("read"), b"balance=1").expect("the entry") / 4096 * 4096;
+    writable(&segment).write_all_at(&[0; 1 << 20], from as u64).expect("write");
+    s.start(0, &[]);
+    let mut server = s.daemons.remove(&0).expect("it was started");
+    assert!(!server.ended_well(PATIENCE) && server.log().contains("start it once with --force-new-cluster"), "{}", server.log());
+    s.start(0, &["--force-new-cluster"]);
+    assert_eq!(balance(&s, 0), "balance=1000");
+    s.ctl_in_time(0, &["put", "account", "balance=2000"]);
+    s.kill(0);
+    s.start(0, &[]);
+    assert_eq!(balance(&s, 0), "balance=2000");
+}
+
+#[test]
+fn a_member_that_restarts_itself_does_not_force_a_new_cluster_again() {
+    let mut s = cluster(1);
+    s.stop(0);
+    s.start(0, &["--force-new-cluster", OFTEN]);
+    s.ctl_in_time(0, &["member", "add", "m1", "--learner", "--peer-urls=http://127.0.0.2:2380"]);
+    s.start(1, &["--initial-cluster", &crate::servers::cluster(&[0, 1]), "--initial-cluster-state=existing"]);
+    s.wait_keys(1, "account", 1);
+    rot(&files(&s.data(0).join("member/kv.history")), b"history history");
+    wait_for_log(&s, 0, REFILLED);
+    assert_eq!((balance(&s, 0), s.members(0).len()), ("balance=1000".into(), 2));
+}
+
+#[test]
+fn an_emptied_member_helps_no_stale_one_to_a_majority_and_ends_when_it_is_removed() {
+    let (mut s, founders) = (Servers::new(), crate::servers::cluster(&[0, 1, 2]));
+    let flags = ["--initial-cluster", &founders];
+    (0..3).for_each(|i| s.start_etcd(i, &flags));
+    (0..3).for_each(|i| wait_for_log(&s, i, "ready to serve"));
+    let id = s.id(0, "m1");
+    balance(&s, 2);
+    s.stop(2);
+    s.ctl_in_time(0, &["put", "account", "balance=1000"]);
+    [0, 1].into_iter().for_each(|i| s.stop(i));
+    fs::remove_dir_all(s.data(1)).expect("remove");
+    s.start_etcd(2, &flags);
+    s.ctl_in_time(2, &["get", "account", "--consistency=s"]);
+    s.start_etcd(1, &flags);
+    wait_for_log(&s, 1, "cannot refill this member yet");
+    s.kill(1);
+    s.start_etcd(0, &flags);
+    assert_eq!(balance(&s, 2), "balance=1000");
+    s.ctl_in_time(0, &["member", "remove", &id]);
+    s.start_etcd(1, &flags);
+    let mut removed = s.daemons.remove(&1).expect("it was started");
+    assert!(removed.ended_well(PATIENCE) && removed.log().contains("permanently removed"), "{}", removed.log());
 }
 
 #[test]
@@ -197,7 +259,7 @@ fn a_member_that_differs_is_outvoted_or_raises_the_alarm_until_it_is() {
 
     diverge(&mut s, odd, leader);
     s.stop(other);
-    s.start(odd, &[OFTEN]);
+    s.start(odd, &[]);
     wait_for("the alarm", || s.ctl_in_time(leader, &["alarm", "list"]).contains("CORRUPT"));
     s.ctl_refused(leader, &["put", "account", "balance=1"], "corrupt cluster");
     s.start(other, &[]);

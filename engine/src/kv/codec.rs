@@ -30,6 +30,8 @@ const SYSTEM: [Def; 3] = [TableDefinition::new("system.current"), TableDefinitio
 pub(super) const META_STATE: &[u8] = b"state";
 /// `meta` key of [`State::keys`].
 pub(super) const META_KEYS: &[u8] = b"keys";
+/// `meta` key of [`super::Store::restored_at`].
+pub(super) const META_RESTORED: &[u8] = b"restored";
 /// `meta` key of the [`super::history::Account`]; absent in files of version 3.
 pub(super) const META_HISTORY: &[u8] = b"history";
 /// `meta` key of the membership bytes.

@@ -4,7 +4,7 @@ use super::alarm::Alarms;
 use super::auth::AuthState;
 use super::base::{Base, OpenRead};
 use super::codec::{
-    ALARMS, AUTH, BLOCK_PLACES, FORMAT_VERSION, META, META_HISTORY, META_KEYS, META_MEMBERSHIP, META_STATE, SNAPSHOT_TABLES,
+    ALARMS, AUTH, BLOCK_PLACES, FORMAT_VERSION, META, META_HISTORY, META_KEYS, META_MEMBERSHIP, META_RESTORED, META_STATE, SNAPSHOT_TABLES,
     STREAM_VERSION, State, USER_CURRENT_PLACE, damaged,
 };
 use super::current;
@@ -378,6 +378,7 @@ impl RestoreWriter {
             let mut meta = txn.open_table(META)?;
             meta.insert(META_STATE, &state.encode(FORMAT_VERSION)[..])?;
             meta.insert(META_KEYS, &state.encode_keys()[..])?;
+            meta.insert(META_RESTORED, &state.applied.0.to_le_bytes()[..])?;
             meta.insert(META_HISTORY, &committed.account().encode()[..])?;
             match &membership {
                 Some(membership) => meta.insert(META_MEMBERSHIP, &membership[..])?,

@@ -7,8 +7,8 @@ use super::backend::{Engine, file_backend, make_file, open_backend, open_file};
 use super::backup::Refound;
 use super::base::{Base, read_account, read_state, read_state_of};
 use super::codec::{
-    ALARMS, ATTACHED, AUTH, Def, FORMAT_VERSION, LEASES, MEMBERS, META, META_KEYS, META_STATE, PLAIN_TABLES, SNAPSHOT_TABLES, State,
-    damaged, tables_of,
+    ALARMS, ATTACHED, AUTH, Def, FORMAT_VERSION, LEASES, MEMBERS, META, META_KEYS, META_RESTORED, META_STATE, PLAIN_TABLES,
+    SNAPSHOT_TABLES, State, damaged, tables_of,
 };
 use super::compat::Backend;
 use super::current;
@@ -263,7 +263,12 @@ fn initialise(txn: &WriteTransaction) -> Result<Found, StoreError> {
     let alarms = Alarms::read(&txn.open_table(ALARMS)?)?;
     let auth = AuthState::load(&txn.open_table(AUTH)?)?;
     let mut meta = txn.open_table(META)?;
-    if let Some((mut state, membership)) = read_state(&meta)? {
+    let found = read_state(&meta)?;
+    if meta.get(META_RESTORED)?.is_none() {
+        // An earlier release may have restored it last.
+        meta.insert(META_RESTORED, &found.as_ref().map_or(0, |(state, _)| state.applied.0).to_le_bytes()[..])?;
+    }
+    if let Some((mut state, membership)) = found {
         state.keys = match meta.get(META_KEYS)?.and_then(|keys| state.decode_keys(keys.value())) {
             Some(keys) => keys,
             None => count_keys(txn)?,
@@ -352,6 +357,12 @@ impl Store {
     pub fn applied(&self) -> (Index, Term) {
         let state = self.state();
         (state.applied, state.term)
+    }
+
+    /// The last entry of the last snapshot that was restored. All later ones were in the member's log when they were applied.
+    pub(crate) fn restored_at(&self) -> Result<Index, StoreError> {
+        let value = self.inner.base().txn.open_table(META)?.get(META_RESTORED)?.map(|value| value.value().to_vec()).unwrap_or_default();
+        Ok(Index(u64::from_le_bytes(value[..].try_into().map_err(|_| damaged("meta", "restored", &value))?)))
     }
 
     /// The membership that the last membership change left, if there was one.

@@ -13,6 +13,7 @@
 //! | `M <= S <= L`, same term at `S` | | crash after a checkpoint | entries above `S` are applied again |
 //! | `M < S <= L`, other term at `S` | | crash between a snapshot's restore and its mark | the log before `S` is superseded: mark `S` |
 //! | `S > L` | | the same | the same |
+//! | one of the last two | `S` is not from a snapshot | the log has lost its end | refuse |
 
 use super::alone;
 use super::core::GROUP;
@@ -66,6 +67,9 @@ pub(super) struct Opened<I: Io> {
 /// joiner, which starts at index 0, cannot do without being told the founders.
 const FOUNDING: SnapshotMark = SnapshotMark { index: Index(1), term: Term(1) };
 
+/// Is in each [`OpenError::Mismatch`] that the log is to blame for.
+pub(super) const LOG_IS_BEHIND: &str = "but the log does not have that entry";
+
 /// What is found on disk, told apart.
 #[derive(Debug, PartialEq, Eq)]
 enum Case {
@@ -79,7 +83,7 @@ fn classify(group: Option<&RecoveredGroup>, store: SnapshotMark) -> Case {
     let Some(group) = group else {
         return match store.index.0 {
             0 => Case::New,
-            s => Case::Refuse(format!("the store has applied {s}, but the log is gone")),
+            s => Case::Refuse(format!("the store has applied {s}, {LOG_IS_BEHIND}: the log is gone")),
         };
     };
     let mark = group.snapshot;
@@ -124,6 +128,9 @@ pub(super) fn open<I: Io>(config: &MemberConfig, start: Start, io: I, store: &St
             }
         }
         Case::Replay => replay(group.unwrap_or_default(), at, membership_of(store)?),
+        Case::Superseded if index > FOUNDING.index && index != store.restored_at()? => {
+            return Err(OpenError::Mismatch(format!("the store has applied {index}, {LOG_IS_BEHIND}")));
+        }
         Case::Superseded => {
             let hard_state = raise(group.map(|g| g.hard_state).unwrap_or_default(), at);
             wal.append(GROUP, LogBatch { hard_state: Some(hard_state), entries: &[], snapshot: Some(at) })?;

@@ -3,7 +3,7 @@
 //! Each member judges only itself. If a majority of the voters agrees on something else, it stops in order to be refilled. If members
 //! differ and none has a majority, nobody knows which is right: the CORRUPT alarm then stops writes until all voters agree again.
 
-use super::protocol::{Peers, QUICK_REPLY_MAX, Reply, Request, Subject, ask};
+use super::protocol::{Peers, QUICK_REPLY_MAX, Reply, Request, SILENCE_MAX, Subject, ask};
 use super::serve::digest;
 use crate::kv::scrub::Scrub;
 use crate::kv::types::Command;
@@ -18,6 +18,12 @@ use std::time::Duration;
 
 /// How long an initial check keeps clients waiting. One that takes longer is repeated while they are served.
 const INITIAL_CHECK_MAX: Duration = Duration::from_secs(5);
+/// A store of up to this size is compared after every start: its directory may have been exchanged.
+const SMALL_STORE_BYTES: u64 = 256 << 20;
+/// How often that is tried while too few members answer.
+const START_ATTEMPTS: u32 = 3;
+/// How often a member that has started looks for a leader.
+const LEADER_POLL: Duration = Duration::from_millis(100);
 /// The first scrub comes early, for members that are often restarted.
 const FIRST_SCRUB_MAX: Duration = Duration::from_secs(600);
 /// A scrub rests this many times as long as it works.
@@ -102,9 +108,13 @@ impl<P: Peers> Checks<P> {
         join(self.run_quick(), self.run_full()).await;
     }
 
-    /// Whether its store must not be copied.
-    pub(super) fn is_disputed(&self) -> bool {
-        self.has_alarm() && !self.is_confirmed.get()
+    /// A copy of a wrong store would give it another vote. So one that no majority has confirmed is first compared with those that answer.
+    pub(super) async fn may_be_copied(&self) -> bool {
+        if self.is_confirmed.get() {
+            return true;
+        }
+        let verdict = timeout(SILENCE_MAX / 2, self.compare_content()).await.unwrap_or(Verdict::Unconfirmed);
+        self.is_confirmed.get() || (verdict == Verdict::Unconfirmed && !self.has_alarm())
     }
 
     fn has_alarm(&self) -> bool {
@@ -126,11 +136,30 @@ impl<P: Peers> Checks<P> {
         }
     }
 
-    async fn run_full(&self) {
-        if self.schedule.initial && !self.is_confirmed.get() {
-            sleep(self.schedule.quick).await;
+    async fn compare_after_start(&self) {
+        for attempt in 0..START_ATTEMPTS {
+            sleep(self.schedule.quick * attempt).await;
+            while self.member.last_status().leader.is_none() {
+                sleep(LEADER_POLL).await;
+            }
+            if self.is_confirmed.get() {
+                return;
+            }
             self.act(self.compare_content().await).await;
         }
+    }
+
+    async fn run_full(&self) {
+        let is_small = self.member.store().sizes().in_use_bytes <= SMALL_STORE_BYTES && !self.member.last_status().is_learner;
+        let compared = async {
+            if self.schedule.initial || is_small {
+                self.compare_after_start().await;
+            }
+        };
+        join(compared, self.run_scrubs()).await;
+    }
+
+    async fn run_scrubs(&self) {
         sleep(self.schedule.full.min(FIRST_SCRUB_MAX)).await;
         loop {
             match self.scrub().await {
@@ -177,9 +206,12 @@ impl<P: Peers> Checks<P> {
             Ok((Reply::Digest(digest), _)) => Some(digest),
             _ => None,
         };
-        let (Ok(own), mut votes) = join(digest(&self.member, &subject), join_all(others.into_iter().map(vote))).await else {
+        let (Ok(own), mut votes) = join(digest(&self.member, &subject), join_all(others.iter().copied().map(vote))).await else {
             return Verdict::Unconfirmed;
         };
+        for (voter, _) in others.iter().zip(&votes).filter(|(_, vote)| vote.is_some_and(|digest| digest != own)) {
+            tracing::warn!(member = format_args!("{:016x}", voter.0), ?subject, "the store of another member differs from this one's");
+        }
         votes.extend(status.membership.is_voter(status.id).then_some(Some(own)));
         let verdict = Verdict::of(own, &votes);
         match (verdict, subject) {
@@ -199,8 +231,8 @@ impl<P: Peers> Checks<P> {
     async fn act(&self, verdict: Verdict) {
         if verdict == Verdict::Disputed && !self.has_alarm() && !self.member.last_status().is_learner {
             tracing::error!(
-                "the members' stores differ, and none has a majority; raising the CORRUPT alarm. Start the members that are down, or \
-                 replace the member that is wrong"
+                "the members' stores differ, and none has a majority; raising the CORRUPT alarm. Start the members that are down. \
+                 Before you replace one, compare their keys and save a snapshot of each"
             );
             while self.member.propose(Command::Alarm { activate: true, alarm: NO_MAJORITY }).await.is_err() {
                 sleep(self.schedule.quick).await;

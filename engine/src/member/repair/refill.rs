@@ -14,7 +14,7 @@ use super::protocol::{Peers, QUICK_REPLY_MAX, Replies, Reply, Request, SILENCE_M
 use crate::io::Io;
 use crate::kv::Store;
 use crate::kv::damage::is_lost;
-use crate::member::recovery::{flush, raise};
+use crate::member::recovery::{LOG_IS_BEHIND, flush, raise};
 use crate::member::{GROUP, OpenError};
 use crate::raft::Membership;
 use crate::types::{HardState, Index, NodeId, Term};
@@ -58,6 +58,12 @@ impl OpenError {
             Self::Wal(_) | Self::NotAMember => false,
         }
     }
+
+    /// Whether the log is [`LogState::Lost`], even if it can be read.
+    #[must_use]
+    pub fn is_log_damage(&self) -> bool {
+        if let Self::Mismatch(why) = self { why.contains(LOG_IS_BEHIND) } else { matches!(self, Self::Wal(_)) && self.is_damage() }
+    }
 }
 
 /// A store that has been fetched, and is durable.
@@ -70,6 +76,12 @@ pub struct Refilled {
 }
 
 impl Refilled {
+    /// Gives up a lost log, and all that it held beyond `store`. That is safe only for a member that is forced to be a new cluster.
+    pub fn from_own(store: &Store) -> Self {
+        let (index, term) = store.applied();
+        Self { mark: SnapshotMark { index, term }, hard_state: Some(HardState::default()) }
+    }
+
     /// Replaces a log that was lost, and leaves an intact one alone. If this is interrupted, the log must count as lost, whatever it holds.
     ///
     /// # Errors
@@ -119,7 +131,10 @@ async fn highest_term(me: NodeId, members: &Membership, peers: &impl Peers) -> i
     let mut highest = Term(0);
     for &voter in members.voters.keys().filter(|voter| **voter != me) {
         let Ok((Reply::Term(term), _)) = ask(peers, voter, &Request::Term, QUICK_REPLY_MAX).await else {
-            return Err(io::Error::other(format!("voter {:016x} does not answer; start it, or remove it from the cluster", voter.0)));
+            return Err(io::Error::other(format!(
+                "voter {:016x} does not answer; start it, or replace it if its log is lost too",
+                voter.0
+            )));
         };
         highest = highest.max(term);
     }

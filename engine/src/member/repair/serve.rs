@@ -73,8 +73,8 @@ impl<P: Peers> Checks<P> {
     }
 
     async fn snapshot(&self, entry: Option<Index>) -> io::Result<(Membership, SnapshotReader)> {
-        if self.is_disputed() {
-            return Err(io::Error::other("its store differs from another member's, and neither has a majority"));
+        if !self.may_be_copied().await {
+            return Err(io::Error::other("its store differs from another member's, and has no majority"));
         }
         match entry {
             Some(entry) => wait_for_entry(&self.member, entry).await?,
